@@ -13,6 +13,8 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
+import numpy as np
+
 from paramserver.base import Floats
 from paramserver.client.connect import Client, connect
 from paramserver.client.deltas.stream import DEFAULT_MAX_STEPS, DeltaStream
@@ -179,6 +181,18 @@ class SyncTable(_SyncHandle[TableClient]):
         on_host = _to_host(self.name, gradient)
         return self._client.call(
             self._table.push(on_host, scale=scale, learning_rate=learning_rate)
+        )
+
+    def push_pull(
+        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
+    ) -> Any:
+        """Send a gradient, and return the new weights, in one round trip.
+
+        See `TableClient.push_pull` for the guarantees and errors.
+        """
+        on_host = _to_host(self.name, gradient)
+        return self._client.call(
+            self._table.push_pull(on_host, scale=scale, learning_rate=learning_rate)
         )
 
     def stream_deltas(
@@ -483,6 +497,8 @@ def _to_host(table: str, value: object, *, exact: bool = False) -> object:
     This must run in the caller's thread, because that thread's GPU stream may still be computing
     them.
     """
+    if type(value) is np.ndarray:
+        return value
     return assemble(*split_value(table, value, exact=exact))
 
 

@@ -198,16 +198,23 @@ class TableClient:
         if step is not None:
             step = check_integer(step)
         await read_one_step(self.router, partial(self._read, buffer), step)
+        return self._finish_pull(spec, buffer)
+
+    def _finish_pull(self, spec: TableSpec, buffer: PulledTable) -> Any:
+        """Remember the versions in a filled ``buffer``, and return its weights in their structure."""
         self._pulled = buffer.versions.tolist()
-        self._step = int(buffer.steps.min())
+        self._step = min(buffer.steps.tolist())
         if self._delta_bases:
             self.drift_control.norm = euclidean_norm(buffer.weights[: spec.size - spec.state])
         return unflatten(spec, buffer.weights)
 
-    async def _read(self, buffer: PulledTable, step: int | None) -> list[int]:
-        """Pull every slice once, and return the step of each; raises like `pull`."""
+    async def _read(
+        self, buffer: PulledTable, step: int | None, slices: Sequence[int] | None = None
+    ) -> list[int]:
+        """Pull ``slices``, or every slice, once; return the step of each. It raises like `pull`."""
+        timeout = self.router.timeout
         try:
-            ready = await self.pull_into(buffer, step=step, timeout=self.router.timeout)
+            ready = await self.pull_into(buffer, step=step, timeout=timeout, slices=slices)
         except DeadlineExceeded as error:
             # The shard's long poll may outlast our timeout, so it may just not be ready.
             guess = f"has not reached step {step}" if step else "waits for weights or a read lease"
@@ -472,6 +479,25 @@ class TableClient:
         """
         values = flatten(self.name, gradient, self._spec)
         return await self.push_checked(values, scale=scale, learning_rate=learning_rate)
+
+    async def push_pull(
+        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
+    ) -> Any:
+        """Send a gradient like `push`, and return the new weights like `pull`, in one round trip.
+
+        The weights include this gradient, and every push that was acknowledged before the call.
+
+        Raises:
+            UserError, NonFinite: See `push`.
+            RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
+        """
+        spec = self._spec
+        values = flatten(self.name, gradient, spec)
+        news = News(PulledTable(spec), None, set(range(spec.slices)))
+        await self.push_checked(values, scale=scale, learning_rate=learning_rate, news=news)
+        if news.missing:  # a slice that had the push already cannot prove that it is up to date
+            await self._read(news.buffer, None, [*news.missing])
+        return self._finish_pull(spec, news.buffer)
 
     def stream_deltas(
         self, weights: object, *, max_steps: int = DEFAULT_MAX_STEPS, compress: bool = True

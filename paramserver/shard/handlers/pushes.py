@@ -112,11 +112,19 @@ class PushHandlers(ShardHandlers):
         request arrived, so no newer primary had committed anything by then. That proof is lacking for
         a slice that had the push already, and its worker then has to pull.
         """
-        if request.message.return_weights and outcome.slices == len(slices):
-            return self._reply_with_weights(request, table, slices, outcome)
-        return Response(outcome)
+        message = request.message
+        if not message.return_weights or outcome.slices < len(slices):
+            return Response(outcome)
+        if message.shadows:
+            return self._reply_with_shadows(request, table, slices, outcome)
+        versions, body = replies.weights_of(slices, None, uncommitted=False)
+        try:
+            request.require_room(body=body)
+        except Overloaded:  # an error would make the worker send its push again
+            return Response(outcome)
+        return Response(replace(outcome, versions=versions), body)
 
-    async def _reply_with_weights(
+    async def _reply_with_shadows(
         self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], outcome: PushReply
     ) -> Response:
         message = request.message
@@ -124,7 +132,7 @@ class PushHandlers(ShardHandlers):
         pull = Pull(table.name, [], None, worker=worker, shadows=message.shadows)
         try:
             pulled = await await_response(self._weights(request, pull, table, slices))
-        except Overloaded, ShadowLost:  # an error would make the worker send its push again
+        except Overloaded, ShadowLost:
             return Response(outcome)
         news = cast(PullReply, pulled.message)
         return Response(replace(outcome, versions=news.versions, shadows=news.shadows), pulled.body)
