@@ -55,13 +55,17 @@ _NODES_DOWN = "Required node not available"
 
 
 def parse_queue(output: str) -> dict[str, PeerStatus]:
-    """Return the statuses by job ID, from lines of ``ID|state|wait status|host|reason``."""
+    """Return the statuses by job ID, from lines of ``ID|state|wait status|host|partitions|reason``."""
     statuses = {}
-    for job_id, state, wait_status, host, reason in re.findall(
-        r"(?m)^(\d+)\|(\w+)\|(\d*)\|(.*?)\|(.*)$", output
+    for job_id, state, wait_status, host, partitions, reason in re.findall(
+        r"(?m)^(\d+)\|(\w+)\|(\d*)\|(.*?)\|(.*?)\|(.*)$", output
     ):
         host = None if host in ("", "n/a") else host
         reason = reason.strip()
+        if "," in partitions and _NEVER.fullmatch(reason):
+            # Slurm shows the reason of the partition that it has tried last. Another may take the job,
+            # so the status must not match `_NEVER`.
+            reason += f" in one of the partitions {partitions}"
         if state in _QUEUED:
             reason = reason if state == "PENDING" else state.lower()
             status = PeerStatus("pending", "" if reason == "None" else reason)
@@ -229,7 +233,7 @@ class BatchJobs:
         return {name: submission.current() for name, submission in self._submissions.items()}
 
     def _query(self) -> None:
-        columns = "--Format=JobID:|,State:|,exit_code:|,BatchHost:|,Reason:"
+        columns = "--Format=JobID:|,State:|,exit_code:|,BatchHost:|,Partition:|,Reason:"
         output, _ = call(["squeue", "--noheader", "--all", "--states=all", columns, *self._mine])
         statuses = parse_queue(output)
         now = time.monotonic()

@@ -1,6 +1,7 @@
 """What the Slurm launcher makes of Slurm's output, in forms that the test cluster lacks."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -8,8 +9,9 @@ from paramserver.config.launch import LaunchConfig
 from paramserver.config.loading import load
 from paramserver.errors import ConfigurationError, NotReady
 from paramserver.launch.launcher import LaunchJob, PeerCommand, PeerStatus
+from paramserver.launch.managers.slurm import jobs
 from paramserver.launch.managers.slurm.commands import call, environment
-from paramserver.launch.managers.slurm.jobs import parse_queue, query_interval
+from paramserver.launch.managers.slurm.jobs import BatchJobs, parse_queue, query_interval
 from paramserver.launch.managers.slurm.nodes import SlurmNode, check_capacity, count_gpus
 from paramserver.launch.managers.slurm.steps import parse_allocation
 
@@ -17,13 +19,13 @@ from paramserver.launch.managers.slurm.steps import parse_allocation
 def test_queue_is_parsed() -> None:
     lines = [
         "CLUSTER: north",
-        "1|PENDING|0|n/a|ReqNodeNotAvail, UnavailableNodes:n[1-2]",
-        "2|PENDING|0|n/a|None",
-        "3|COMPLETING|0|n1|None",
-        "4|FAILED|768|n1|NonZeroExitCode",
-        "5|FAILED|9|n2|JobLaunchFailure",
-        "6|OUT_OF_MEMORY|253|n2|OutOfMemory",
-        "7|SUSPENDED|0|n2|None",
+        "1|PENDING|0|n/a|main|ReqNodeNotAvail, UnavailableNodes:n[1-2]",
+        "2|PENDING|0|n/a|main|None",
+        "3|COMPLETING|0|n1|main|None",
+        "4|FAILED|768|n1|main|NonZeroExitCode",
+        "5|FAILED|9|n2|main|JobLaunchFailure",
+        "6|OUT_OF_MEMORY|253|n2|main|OutOfMemory",
+        "7|SUSPENDED|0|n2|main|None",
     ]
     assert list(parse_queue("\n".join(lines)).values()) == [
         PeerStatus("pending", "ReqNodeNotAvail, UnavailableNodes:n[1-2]"),
@@ -34,6 +36,27 @@ def test_queue_is_parsed() -> None:
         PeerStatus("exited", "Slurm job 6: out of memory", host="n2"),
         PeerStatus("pending", "suspended"),
     ]
+
+
+@pytest.mark.parametrize(("partitions", "state"), [("short", "exited"), ("short,long", "pending")])
+def test_a_partitions_limit_cancels_only_a_job_that_has_no_other_partition(
+    partitions: str, state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replies = {"sbatch": "7", "squeue": f"7|PENDING|0|n/a|{partitions}|PartitionTimeLimit"}
+    commands = []
+
+    def slurm(words: list[str], *_: object) -> tuple[str, str]:
+        commands.append(words[0])
+        return replies.get(words[0], ""), ""
+
+    monkeypatch.setattr(jobs, "call", slurm)
+    monkeypatch.setattr(jobs, "MIN_QUERY_INTERVAL", 0)
+    job = LaunchJob("run", {"peer-0": PeerCommand("paramserver", ())}, 1, LaunchConfig(), tmp_path)
+    batch = BatchJobs(job, "run", tmp_path)
+    batch.start("peer-0", mock.Mock(), tmp_path / "output", mock.Mock())
+    status = batch.poll()["peer-0"]
+    assert (status.state, "scancel" in commands) == (state, state == "exited")
+    assert status.detail.startswith("PartitionTimeLimit")
 
 
 def test_queries_slow_down_while_nothing_changes() -> None:
