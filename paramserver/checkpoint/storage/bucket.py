@@ -19,6 +19,7 @@ REQUEST_TIMEOUT = timedelta(days=7)
 """Replaces obstore's 30 s for a whole request: a slow download is not a failure."""
 STREAM_BYTES = 64 << 10
 MAX_REASON_CHARS = 300
+CONCURRENT_DELETIONS = 10
 _VARIABLES = {
     "s": "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL",
     "g": "GOOGLE_APPLICATION_CREDENTIALS",
@@ -124,9 +125,18 @@ class Bucket:
 
     def delete(self, keys: Sequence[str]) -> None:
         """Delete objects; some may be gone already."""
-        if keys:
-            with self._errors(keys[0]), contextlib.suppress(FileNotFoundError):
-                self._store.delete(keys)
+        if not keys:
+            return
+        with self._errors(keys[0]), contextlib.suppress(FileNotFoundError):
+            self._store.delete(keys)
+            return
+        # Unlike S3, Google's store reports a missing key, and obstore then drops the remaining ones.
+        with ThreadPoolExecutor(CONCURRENT_DELETIONS, "delete") as pool:
+            list(pool.map(self._delete_one, keys))
+
+    def _delete_one(self, key: str) -> None:
+        with self._errors(key), contextlib.suppress(FileNotFoundError):
+            self._store.delete(key)
 
     @contextlib.contextmanager
     def _errors(self, key: str) -> Iterator[None]:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import time
 from pathlib import Path
 from typing import Any
 
 import kubernetes
 import urllib3
 
+from paramserver.base import Backoff
 from paramserver.config import KubernetesConfig
 from paramserver.errors import NotReady, UserError
 
 REQUEST_TIMEOUT = 15.0
+RETRY_TIMEOUT = 10.0
+"""The seconds for which a request is repeated. A new Job must get its Secret in twice that time."""
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
@@ -87,16 +91,7 @@ class Api:
         group = "apis/batch/v1" if resource.startswith("jobs") else "api/v1"
         inside = f"/{group}/namespaces/{self.namespace}/{resource}"
         try:
-            reply = self._dynamic.request(
-                method,
-                resource if resource.startswith("/") else inside,
-                body,
-                query_params=list(query.items()),
-                content_type=f"application/{'merge-patch+' if method == 'PATCH' else ''}json",
-                serialize=False,
-                _request_timeout=(REQUEST_TIMEOUT, REQUEST_TIMEOUT),
-            )
-            return bytes(reply.data).decode(errors="replace")
+            return self._send(method, resource if resource.startswith("/") else inside, body, query)
         except kubernetes.client.ApiException as error:
             if not error.status:  # TLS failed
                 raise self._unreachable(error.reason) from error
@@ -105,14 +100,39 @@ class Api:
                     f"the Kubernetes API server at {self.url} rejected the credentials: log in "
                     "again, so that `kubectl get pods` works"
                 ) from error
-            message = error.reason
-            with contextlib.suppress(ValueError, KeyError, TypeError):
-                message = json.loads(error.body)["message"]
+            message = _status_field(error, "message") or error.reason
             kind = UserError if error.status in (400, 422) else NotReady
             raise kind(f"Kubernetes refused a request: {_one_line(message)}") from error
         except (urllib3.exceptions.HTTPError, OSError) as error:
             cause = error.__cause__ or error
             raise self._unreachable(getattr(cause, "strerror", None) or cause) from error
+
+    def _send(self, method: str, path: str, body: object, query: dict[str, object]) -> str:
+        """Send a request, and repeat it for up to `RETRY_TIMEOUT` while the server asks for that."""
+        deadline = time.monotonic() + RETRY_TIMEOUT
+        backoff = Backoff()
+        while True:
+            try:
+                reply = self._dynamic.request(
+                    method,
+                    path,
+                    body,
+                    query_params=list(query.items()),
+                    content_type=f"application/{'merge-patch+' if method == 'PATCH' else ''}json",
+                    serialize=False,
+                    _request_timeout=(REQUEST_TIMEOUT, REQUEST_TIMEOUT),
+                )
+                return bytes(reply.data).decode(errors="replace")
+            except kubernetes.client.ApiException as error:
+                # Neither a throttled request nor one that has lost a race to update a quota has had
+                # an effect. A name that is taken also gives 409, with the reason "AlreadyExists".
+                if error.status != 429 and _status_field(error, "reason") != "Conflict":
+                    raise
+                asked = (error.headers or {}).get("Retry-After", "")
+                delay = max(backoff.next(), float(asked) if asked.isdecimal() else 0)
+                if time.monotonic() + delay > deadline:
+                    raise
+            time.sleep(delay)
 
     def allows(self, verb: str, resource: str) -> bool:
         """Return True if this user may apply ``verb`` to a resource such as ``pods/log``."""
@@ -137,6 +157,13 @@ class Api:
             f"cannot reach the Kubernetes API server at {self.url} ({_one_line(reason)}): check "
             "that `kubectl get pods` works"
         )
+
+
+def _status_field(error: Any, name: str) -> object:
+    """Return a field of the Status object with which the server has refused a request, or None."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return json.loads(error.body)[name]
+    return None
 
 
 def _one_line(text: object) -> str:

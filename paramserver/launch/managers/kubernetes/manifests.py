@@ -17,6 +17,8 @@ USER = 10001
 """The user and group ID of the image."""
 HOME = "/srv"
 SECRETS = "/run/secrets/paramserver"
+SHARED_MEMORY = "paramserver-shm"
+"""The volume at /dev/shm. A container's own has 64 MB, too little for the workers of a data loader."""
 GRACE_PERIOD = 150
 """Seconds for a peer to drain: twice the default ``cluster.recovery_timeout``, and a margin."""
 NODE_TIMEOUT = 30
@@ -109,6 +111,7 @@ def _pod_spec(job: LaunchJob, peers: Sequence[str], secret: str, run: str) -> Ma
         "volumes": [
             {"name": "bootstrap", "secret": {"secretName": secret, "defaultMode": 0o440}},
             {"name": "home", "emptyDir": {}},
+            {"name": SHARED_MEMORY, "emptyDir": {"medium": "Memory"}},
         ],
     }
 
@@ -140,6 +143,7 @@ def _container(job: LaunchJob, peers: Sequence[str]) -> Manifest:
         "volumeMounts": [
             {"name": "bootstrap", "mountPath": SECRETS, "readOnly": True},
             {"name": "home", "mountPath": HOME},
+            {"name": SHARED_MEMORY, "mountPath": "/dev/shm"},
         ],
     }
 
@@ -175,6 +179,7 @@ def merge(base: Any, changes: Any) -> Any:
     """Return ``base`` with ``changes`` applied recursively.
 
     A null removes a key. List items are appended, unless they have the ``name`` of an existing one.
+    Of several volume mounts at one path, which Kubernetes would refuse, the last one remains.
     """
     if isinstance(base, Mapping) and isinstance(changes, Mapping):
         merged = {**base, **{key: merge(base.get(key), value) for key, value in changes.items()}}
@@ -184,5 +189,11 @@ def merge(base: Any, changes: Any) -> Any:
         for position, item in enumerate([*base, *changes]):
             key = str(item["name"]) if isinstance(item, Mapping) and "name" in item else position
             items[key] = merge(items.get(key), item)
-        return list(items.values())
+        by_path = {
+            str(item["mountPath"])
+            if isinstance(item, Mapping) and "mountPath" in item
+            else key: item
+            for key, item in items.items()
+        }
+        return list(by_path.values())
     return changes

@@ -67,6 +67,21 @@ def test_template_is_merged() -> None:
     assert (container["image"], container["env"][1:]) == ("mine", spec["containers"][0]["env"])
 
 
+@pytest.mark.parametrize("own", [None, {"medium": "Memory", "sizeLimit": "1Gi"}])
+def test_shared_memory_is_one_volume_in_memory(own: dict[str, str] | None) -> None:
+    spec = {
+        "volumes": [{"name": "dshm", "emptyDir": own}],
+        "containers": [
+            {"name": "peer", "volumeMounts": [{"name": "dshm", "mountPath": "/dev/shm"}]}
+        ],
+    }
+    pod = pod_of(["peer-0"], {"spec": spec} if own else {})["spec"]
+    mounts = pod["containers"][0]["volumeMounts"]
+    (name,) = [mount["name"] for mount in mounts if mount["mountPath"] == "/dev/shm"]
+    (volume,) = [volume for volume in pod["volumes"] if volume["name"] == name]
+    assert (volume["emptyDir"], len(mounts)) == (own or {"medium": "Memory"}, 3)
+
+
 @pytest.mark.parametrize(
     ("state", "disruption", "expected"),
     [
