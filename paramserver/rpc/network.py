@@ -19,10 +19,14 @@ from paramserver.rpc.wire.registry import RequestMessage
 
 @dataclass(slots=True)
 class Traffic:
-    """Counts the frames sent to other processes, and their bytes, including any in shared memory."""
+    """Counts the frames sent to other processes, and their bytes, including any in shared memory.
+
+    ``received`` counts the bytes of the frames from other processes.
+    """
 
     frames: int = 0
     bytes: int = 0
+    received: int = 0
 
     def add(self, payload: int) -> None:
         """Count one frame with ``payload`` bytes of metadata and body."""

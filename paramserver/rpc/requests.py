@@ -82,6 +82,8 @@ class Request[M]:
         body: The request's body; valid until the response is sent, unless `keep` is called.
         attempt: The attempt of the run or table that the request belongs to.
         number: The request's ID on its connection.
+        on_finish: If set, it is called when the request has been answered or canceled.
+        started: When its handler was called, for ``on_finish``.
     """
 
     __slots__ = (
@@ -93,6 +95,8 @@ class Request[M]:
         "connection",
         "message",
         "number",
+        "on_finish",
+        "started",
     )
 
     def __init__(
@@ -112,6 +116,8 @@ class Request[M]:
         self._send_quota = send_quota
         self.number = number
         self._kept = False
+        self.on_finish: Callable[[Request[Any]], None] | None = None
+        self.started = 0.0
 
     def __repr__(self) -> str:
         name = type(self.message).__name__
@@ -171,6 +177,8 @@ class Request[M]:
 
     def finish(self) -> None:
         """Release the body's buffer, unless the handler took ownership of it."""
+        if self.on_finish is not None:
+            self.on_finish(self)
         if self._sink is not None and not self._kept:
             self._sink.release()
 

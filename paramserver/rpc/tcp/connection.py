@@ -64,7 +64,7 @@ from paramserver.rpc.tcp.shared_memory import (
 from paramserver.rpc.tcp.sockets import is_unix, unix_socket
 from paramserver.rpc.tcp.tls.credentials import Credentials, describe
 from paramserver.rpc.tcp.tls.session import TlsSession
-from paramserver.rpc.wire.frames import Flags, Header, Limits
+from paramserver.rpc.wire.frames import HEADER_SIZE, Flags, Header, Limits
 from paramserver.rpc.wire.handshake import (
     ClientHandshake,
     Identity,
@@ -399,6 +399,7 @@ class Connection(FrameStream):
         if self._shm_reader is None or frame.sink is None:
             raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
         body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
+        self._traffic.received += sum(map(len, body.views))
         if not frame.header.flags & _REPLY:
             return body
         sink = self._pending.choose_sink(frame.header, sum(map(len, body.views)), self.remote.name)
@@ -447,6 +448,7 @@ class Connection(FrameStream):
 
     def _receive(self, frame: Frame) -> None:
         header = frame.header
+        self._traffic.received += HEADER_SIZE + header.meta + header.body
         if self._shm_writer is not None and self._shm_writer.references:
             self._shm_writer.reclaim()  # before a reply lets the requester reuse its array
         if header.flags & _SHARED_BODY:
