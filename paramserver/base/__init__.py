@@ -7,7 +7,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     clock             a clock that leaves out the pauses of this process
     waiting, loop     backoff, conditions and task cancellation; running the event loop
     serial_executor   a thread that runs an event loop's blocking calls in order
-    threads           a thread for one call that may hang
+    threads           threads for blocking calls
     identity          the names and incarnations of peers
     hosts             DNS lookups and TCP connections
     files             atomic writes, file modes, and reads that cannot hang on special files
@@ -95,7 +95,7 @@ if TYPE_CHECKING:
     from paramserver.base.spans import Span
     from paramserver.base.spark_errors import describe_failure, translate_spark_errors
     from paramserver.base.text_encodings import decode_text, find_encoding
-    from paramserver.base.threads import call_in_daemon_thread
+    from paramserver.base.threads import call_in_daemon_thread, call_in_thread
     from paramserver.base.timing import (
         DIAL_BACK_TIMEOUT,
         DISCONNECT_GRACE_HEARTBEATS,

@@ -17,7 +17,8 @@ def run_loop[T](main: Coroutine[Any, Any, T]) -> T:
     import asyncio  # slow to import, and every command needs this module's signals
 
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
-    with contextlib.suppress(ImportError):
+    # Once the main thread has ended, importing uvloop raises RuntimeError.
+    with contextlib.suppress(ImportError, RuntimeError):
         import uvloop
 
         new_loop = uvloop.new_event_loop

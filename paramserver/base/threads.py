@@ -1,10 +1,13 @@
-"""Runs blocking calls that cannot be canceled, and may never return."""
+"""Runs blocking calls on other threads, also if they hang or the main thread has ended."""
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
 
 
 def call_in_daemon_thread[T](
@@ -26,3 +29,19 @@ def call_in_daemon_thread[T](
 
     threading.Thread(target=call, name=name, daemon=True).start()
     return outcome
+
+
+async def call_in_thread[T](function: Callable[..., T], *arguments: object) -> T:
+    """Like `asyncio.to_thread`, for code that a user's threads may run after the main one has ended.
+
+    Python waits for those threads, but first shuts down all thread pools, and lets no new one start.
+    Each call then gets a thread of its own.
+    """
+    import asyncio  # slow to import
+
+    call = partial(copy_context().run, function, *arguments)
+    future = None
+    if threading.main_thread().is_alive():
+        with contextlib.suppress(RuntimeError):  # the main thread is ending
+            future = asyncio.get_running_loop().run_in_executor(None, call)
+    return await (future or asyncio.wrap_future(call_in_daemon_thread("paramserver call", call)))

@@ -7,10 +7,20 @@ from collections.abc import Awaitable, Callable
 
 from paramserver.base import MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
 from paramserver.cluster import MapSource
-from paramserver.errors import NotReady, ParamserverError, RequestFailed, UnknownTable, Unsupported
+from paramserver.errors import (
+    AuthenticationFailed,
+    NotReady,
+    ParamserverError,
+    RequestFailed,
+    UnknownTable,
+    Unsupported,
+    VersionMismatch,
+)
 
 MAX_REFUSALS = 1000
 """How often an overloaded shard may extend a request's deadline, which takes over ten minutes."""
+MAX_CONNECT_DELAY = 0.5
+"""The most seconds between two attempts to connect to a cluster that may be starting."""
 SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 """The errors that mean a run's scheduler is unreachable or failing over to another peer."""
 
@@ -131,3 +141,34 @@ async def retry_until[T](
         except retry_on:
             if not await retry.backoff():
                 raise
+
+
+async def wait_for_cluster[T](connect: Callable[[], Awaitable[T]], timeout: float) -> T:
+    """Call ``connect`` until it succeeds, because the cluster may be starting together with its client.
+
+    A peer that has not started cannot be told from a wrong address: its port is closed, its name is
+    unknown, or a forwarder such as ``ssh -L`` hangs up. Only a peer's own refusal is final.
+
+    Args:
+        connect: Makes one attempt, which must end by itself within ``timeout``.
+        timeout: The seconds after which the error of the last complete attempt is raised.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    backoff = Backoff(limit=MAX_CONNECT_DELAY)
+    failure: ParamserverError | None = None
+    try:
+        async with asyncio.timeout(None) as patience:
+            while True:
+                try:
+                    return await connect()
+                except AuthenticationFailed, VersionMismatch:
+                    raise
+                except (RequestFailed, NotReady) as error:
+                    failure = error.copy()
+                patience.reschedule(deadline)
+                await backoff.sleep()
+    except TimeoutError:
+        if failure is None:
+            raise
+        raise type(failure)(f"{failure} (tried for {timeout:g} s)", **failure.detail) from None

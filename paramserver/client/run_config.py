@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from paramserver.base import new_identity, run_loop
+from paramserver.base import call_in_daemon_thread, new_identity, run_loop
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer, is_name
 from paramserver.config import (
     ClusterConfig,
@@ -62,8 +61,8 @@ def get_run_config(
         raise UserError("paramserver.get_run_config: give zookeeper= or join=")
     secret = read_secret(config, join) if join is not None else b""
     # Use another thread, because the calling thread may already be running an event loop.
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(run_loop, read_run_config(config.cluster, join, secret, run)).result()
+    reading = read_run_config(config.cluster, join, secret, run)
+    return call_in_daemon_thread("read the run's configuration", run_loop, reading).result()
 
 
 def cluster_flags(

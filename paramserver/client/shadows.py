@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from paramserver.base import Floats
+from paramserver.base import Floats, call_in_thread
 from paramserver.client.routing import GroupCall
 from paramserver.errors import BadMessage, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop
@@ -115,6 +115,4 @@ class ShadowClient:
             runner = self._runner.without_waiting(self._codec.name)
             return self._codec.advance(index, shadow, payload, runner)
         # Not on the compute thread, so that a prefetch still overlaps with computing.
-        return await asyncio.get_running_loop().run_in_executor(
-            None, self._codec.advance, index, shadow, payload, self._runner
-        )
+        return await call_in_thread(self._codec.advance, index, shadow, payload, self._runner)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from paramserver.base import call_in_thread
 from paramserver.config import ClientCredential, ClusterSecret, Keyring, TlsConfig, accepted_secrets
 from paramserver.errors import (
     AuthenticationFailed,
@@ -73,7 +74,7 @@ async def connect(
             raise
         try:
             async with asyncio.timeout_at(deadline):
-                stored = await asyncio.to_thread(Keyring, secret.path)
+                stored = await call_in_thread(Keyring, secret.path)
         except ConfigurationError, TimeoutError:
             raise refusal from None
         if stored.secrets == tried:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from pathlib import Path
 
+from paramserver.base import call_in_thread
 from paramserver.config import ClusterSecret, TlsConfig, read_credential
 from paramserver.errors import AuthenticationFailed, ConfigurationError, PermissionDenied
 from paramserver.rpc.network import Traffic
@@ -122,7 +123,7 @@ class CredentialNetwork(TcpNetwork):
         except AuthenticationFailed as error:
             refusal = str(error)
         try:
-            stored = await asyncio.wait_for(asyncio.to_thread(read_credential, self._path), timeout)
+            stored = await asyncio.wait_for(call_in_thread(read_credential, self._path), timeout)
         except ConfigurationError, TimeoutError:
             raise PermissionDenied(refusal) from None
         for credential in stored.alternatives():

@@ -81,9 +81,9 @@ def test_exact_sums_survive_the_replacement_of_every_shard(tmp_path: Path, zooke
         for handle in (table, idle_table, unused.open_table("w")):
             np.testing.assert_array_equal(handle.pull(), (pushes + 2) * one)
         with pytest.raises(NotReady, match="there is no cluster 'other'"):
-            paramserver.connect_sync(zookeeper=address, cluster="other")
+            paramserver.connect_sync(zookeeper=address, cluster="other", timeout=3.0)
 
 
 def test_address_of_zookeeper_is_not_mistaken_for_a_dead_peer(zookeeper: str) -> None:
     with pytest.raises(Unreachable, match="zookeeper="):
-        paramserver.connect_sync(zookeeper)
+        paramserver.connect_sync(zookeeper, timeout=3.0)
