@@ -59,9 +59,17 @@ async def advertised_host(cluster: ClusterConfig, join: str | None) -> str:
     Args:
         cluster: The peer's configuration.
         join: ``host:port`` of the peer that hosts the coordinator, if another peer does.
+
+    Raises:
+        ConfigurationError: ``cluster.advertise`` has a port, but the peer's own is left to chance.
     """
+    if cluster.advertise_port is not None and cluster.port == 0:
+        raise ConfigurationError(
+            f"cluster.advertise: {cluster.advertise} cannot lead to a peer that listens on a random "
+            "port: give the port to which it is forwarded, in --listen or cluster.port"
+        )
     if cluster.advertise is not None or cluster.host not in WILDCARDS:
-        return cluster.advertise or cluster.host
+        return cluster.advertise_host or cluster.host
     family = socket.AF_INET6 if ":" in cluster.host else socket.AF_INET
     return await asyncio.to_thread(reachable_address, coordinator_hosts(cluster, join), family)
 

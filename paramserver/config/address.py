@@ -12,6 +12,7 @@ ZOOKEEPER_PORT = 2181
 _TUNNELED = ".tunnel.invalid"  # no name in the domain "invalid" ever resolves (RFC 6761)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,62})"
 _HOST = re.compile(rf"(\[[0-9A-Fa-f:.]+\]|{_LABEL}(?:\.{_LABEL})*)(?::(\d{{1,5}}))?")
+_NAME = re.compile(r"(?![\d.]+\Z)[\w-]+(\.[\w-]+)*\.?")  # digits alone must be an IP address
 _CHROOT = re.compile(r"(/(?!\.{1,2}(?:/|\Z))[A-Za-z0-9._-]+)*")
 
 
@@ -59,6 +60,35 @@ def split_address(text: str) -> tuple[str, int]:
     if not bare or (":" in bare) != (bare != host) or not 0 <= number < 65536:
         raise ValueError("write it as host:port, such as 127.0.0.1:7000 or [::1]:7000")
     return bare, number
+
+
+def split_advertised(text: str) -> tuple[str, int | None]:
+    """Parse ``host``, ``host:port`` or ``[host]:port`` into the host, and the port if there is one.
+
+    An IPv6 address needs its brackets only before a port.
+
+    Raises:
+        ValueError: The text is malformed, or is no address that one can connect to.
+    """
+    host = text
+    port = None
+    if text.startswith("[") and text.endswith("]"):
+        host = text[1:-1]
+    elif text.startswith("[") or text.count(":") == 1:
+        host, port = split_address(text)
+    if _NAME.fullmatch(host) is None:
+        try:
+            is_wildcard = ipaddress.ip_address(host).is_unspecified
+        except ValueError:
+            raise ValueError(
+                "write a name or an IP address, with or without a port, such as db.example, "
+                "10.0.0.5:7000 or [fd00::5]:7000"
+            ) from None
+        if is_wildcard:
+            raise ValueError(f"{host} means all interfaces: give an address that others can reach")
+    if port == 0:
+        raise ValueError("nobody can connect to port 0: give the port that leads to this peer")
+    return host, port
 
 
 def join_address(host: str, port: int) -> str:

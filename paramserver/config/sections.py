@@ -31,7 +31,7 @@ from paramserver.base import (
     SESSION_TIMEOUT_FRACTION,
     secret_file_name,
 )
-from paramserver.config.address import is_loopback, parse_address
+from paramserver.config.address import is_loopback, parse_address, split_advertised
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES
 from paramserver_kernels.device.target_cpu import validate_cpu_name
@@ -92,6 +92,11 @@ def parse_size(value: object) -> object:
 def _without_brackets(host: str) -> str:
     """Strip the brackets from an IPv6 address, as the socket API requires."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host
+
+
+def _check_advertised(address: str) -> str:
+    split_advertised(address)
+    return _without_brackets(address)
 
 
 def reject_credentials(location: str) -> str:
@@ -207,8 +212,10 @@ class ClusterConfig(Section):
         host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
             ``insecure``.
         port: The port to listen on; 0 picks a free port.
-        advertise: The name or IP address at which other peers connect to this one. Defaults to ``host``
-            or, if that means all interfaces, to the IP address that reaches the coordinator.
+        advertise: The name or IP address at which peers and clients connect to this peer. Defaults to
+            ``host`` or, if that means all interfaces, to the IP address that reaches the coordinator.
+            If another port leads to ``port``, as with ``docker -p`` or ``ssh -L``, write ``host:port``,
+            or ``[host]:port`` for IPv6.
         secret_file: A private file with the shared secret, at least 32 random bytes, that
             authenticates peers and clients and encrypts their traffic. Beyond loopback and without
             ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it
@@ -289,7 +296,7 @@ class ClusterConfig(Section):
     failure_timeout: Annotated[Seconds, Field(ge=MIN_FAILURE_TIMEOUT)] = FAILURE_TIMEOUT
     host: Host = "127.0.0.1"
     port: Port = 0
-    advertise: Host | None = None
+    advertise: Annotated[Text, AfterValidator(_check_advertised)] | None = None
     secret_file: FilePath | None = None
     tls: TlsConfig = Field(default_factory=TlsConfig)
     insecure: bool = False
@@ -346,6 +353,16 @@ class ClusterConfig(Section):
                 "cluster.secret_file, or cluster.insecure = true to serve without one",
             )
         return self
+
+    @property
+    def advertise_host(self) -> str | None:
+        """The host in ``advertise``, if that is set."""
+        return None if self.advertise is None else split_advertised(self.advertise)[0]
+
+    @property
+    def advertise_port(self) -> int | None:
+        """The port in ``advertise``, if it has one."""
+        return None if self.advertise is None else split_advertised(self.advertise)[1]
 
     @property
     def dedicated(self) -> bool:

@@ -59,12 +59,17 @@ def survey_for(settings: RunSettings, plan: PlanPeers, script: Path | None) -> S
     for name in launch.ssh.gpus_by_host:
         if name not in launch.ssh.hosts:
             raise UserError(f"--host-gpus (launch.ssh.gpus): {name} is not among --hosts")
+    if cluster.advertise_port is not None:
+        raise UserError(
+            "cluster.advertise: a run over SSH takes no port, because it opens tunnels by itself "
+            f"where the hosts cannot reach this machine: write {cluster.advertise_host}, or nothing"
+        )
     plan(settings)  # reports invalid numbers before the long installation
     if script is not None:
         announce_variables(launch)
     # Shards and workers reach an object store by themselves, if the driver has that extra.
     packages = find_packages(launch.ssh, script, extras=[] if launch.ssh.python else ["s3"])
-    hosts = survey_hosts(launch.ssh, packages, cluster.advertise)
+    hosts = survey_hosts(launch.ssh, packages, cluster.advertise_host)
     return Survey([_with_chosen_gpus(settings, host) for host in hosts], packages)
 
 
@@ -236,7 +241,9 @@ def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str
     tunnel = settings.launch.ssh.tunnel
     if tunnel is False:
         return (
-            settings.cluster.advertise or next(filter(None, addresses), "") or reachable_address()
+            settings.cluster.advertise_host
+            or next(filter(None, addresses), "")
+            or reachable_address()
         )
     if tunnel:
         reason = "launch.ssh.tunnel is set"

@@ -53,9 +53,9 @@ def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> 
     if shared or settings.launch.on != "local":
         if shared and (settings.launch.on == "local" or not is_loopback(cluster.host)):
             host = cluster.host
-        elif cluster.advertise is not None:  # it may be a NAT's address, which cannot be bound
-            any_address = "::" if ":" in cluster.advertise else "0.0.0.0"
-            host = cluster.advertise if is_loopback(cluster.advertise) else any_address
+        elif advertised := cluster.advertise_host:  # it may be a NAT's, which cannot be bound
+            any_address = "::" if ":" in advertised else "0.0.0.0"
+            host = advertised if is_loopback(advertised) else any_address
         # Not validated, which would ask for a secret file: the run generates its secret.
         keys = {"host": host, "port": cluster.port, "advertise": cluster.advertise}
         own = own.model_copy(update=keys)

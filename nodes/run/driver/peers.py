@@ -288,7 +288,7 @@ def plan_peers(
     commands |= workers
     least = cluster.worker_count + shards
     cpus = settings.device.cores or 1
-    job = LaunchJob(run, commands, least, launch, directory, cluster.advertise, cpus)
+    job = LaunchJob(run, commands, least, launch, directory, cluster.advertise_host, cpus)
     return Peers(job, frozenset(workers))
 
 

@@ -36,7 +36,7 @@ def default_storage(cluster: ClusterConfig) -> Iterator[str | None]:
         AddressInUse: Another peer with this cluster name and address uses the folder.
         StorageFailed: The folder exists, but cannot be used.
     """
-    is_local = is_loopback(cluster.host) and is_loopback(cluster.advertise or cluster.host)
+    is_local = is_loopback(cluster.host) and is_loopback(cluster.advertise_host or cluster.host)
     wanted = cluster.storage is None and is_local and cluster.port
     if not wanted or (root := _find_root(cluster)) is None:
         yield None

@@ -11,7 +11,7 @@ from paramserver.base import hosts
 from paramserver.cluster.joining import advertised_host, register
 from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
-from paramserver.errors import NotReady
+from paramserver.errors import ConfigurationError, NotReady
 from tests.harness.wire import in_virtual_time
 
 ROUTES = {"far": "10.0.0.5", "here": "127.0.0.1", "named": "10.1.0.5", "198.51.100.1": "10.2.0.5"}
@@ -23,6 +23,7 @@ ROUTES = {"far": "10.0.0.5", "here": "127.0.0.1", "named": "10.1.0.5", "198.51.1
         ({"host": "127.0.0.1"}, "far:1", "named", "127.0.0.1"),
         ({"host": "10.9.0.5", "advertise": "b.example"}, None, "named", "b.example"),
         ({"advertise": "b.example"}, "far:1", "named", "b.example"),
+        ({"advertise": "b.example:7001", "port": 7000}, None, "named", "b.example"),
         ({}, "far:1", "named", "10.0.0.5"),
         ({"zookeeper": ZooKeeperConfig(address="here,unknown,far")}, None, "named", "10.0.0.5"),
         ({}, "here:1", "named", "10.1.0.5"),
@@ -48,6 +49,40 @@ async def test_advertised_host(
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     cluster = ClusterConfig.model_validate({"host": "0.0.0.0", "insecure": True, **keys})
     assert await advertised_host(cluster, join) == advertised
+
+
+@pytest.mark.parametrize(
+    ("text", "host", "port"),
+    [
+        ("b.example.", "b.example.", None),
+        ("10.0.0.5:7001", "10.0.0.5", 7001),
+        ("fd00::5", "fd00::5", None),
+        ("[fd00::5]", "fd00::5", None),
+        ("[fd00::5]:7001", "fd00::5", 7001),
+    ],
+)
+def test_advertise_takes_a_host_with_or_without_a_port(
+    text: str, host: str, port: int | None
+) -> None:
+    cluster = ClusterConfig(advertise=text)
+    assert (cluster.advertise_host, cluster.advertise_port) == (host, port)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("0.0.0.0", "::", "[::]:7001", "0.0.0.0:7001", "7001", "10.0.0.256", "[]", "[::1"),
+        *("b:", ":7001", "b:0", "b:65536", "b:http", "b:1:2", "tcp://b:7001", "a,b", "a b", "b/"),
+    ],
+)
+def test_advertise_refuses_what_nobody_can_connect_to(text: str) -> None:
+    with pytest.raises(ValueError, match="advertise"):
+        ClusterConfig(advertise=text)
+
+
+async def test_an_advertised_port_needs_a_fixed_port_behind_it() -> None:
+    with pytest.raises(ConfigurationError, match="cluster.advertise: b:7001 .* cluster.port"):
+        await advertised_host(ClusterConfig(advertise="b:7001"), None)
 
 
 class FakeMembers:
