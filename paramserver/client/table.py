@@ -504,7 +504,7 @@ class TableClient:
     ) -> DeltaStream:
         """Train ``weights`` together with other workers, without waiting for the network.
 
-        While your optimizer trains on, the stream pushes short deltas by the rule of `push_delta`, and
+        While your optimizer trains on, the stream pushes short deltas, which the shards average, and
         adds the other workers' progress to your arrays. Each worker needs its own handle.
 
         Args:
@@ -535,11 +535,10 @@ class TableClient:
     async def push_delta(self, delta: object, *, compress: bool = True) -> PushResult:
         """Add the change that your own optimizer has made to pulled weights, and wait until done.
 
-        Each slice divides the delta by one plus the number of pushes that it has applied since this
-        handle's previous delta. The deltas of N equal workers are thus averaged, and those of a lone
-        worker are added in full. Each worker therefore needs its own handle, also if the workers are
-        threads or tasks. A handle's first delta counts from its last `pull`, and is divided at least by
-        about the largest count of recent deltas, so short tasks may each open a new handle. To add up
+        The table moves by the mean of the deltas that were trained from the same weights, and so by all
+        of a lone worker's. If workers pull at different times, each delta is divided by one plus the
+        number of pushes since its `pull`, which averages them too. Each worker needs its own handle,
+        also if the workers are threads or tasks, and short tasks may each open a new one. To add up
         values exactly, use `push` with ``scale=-1`` and ``learning_rate=1``.
 
         As with `push`, one call applies its delta at most once. Workers that use `stream_deltas`

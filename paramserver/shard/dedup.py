@@ -93,7 +93,6 @@ class DedupLog:
         self._unticketed: dict[PeerId, None] = {}  # the workers that have pushed with the ticket 0
         self._requires_tickets = False  # of all other workers
         self._evicted: dict[PeerId, None] = {}
-        self._recent_divisors: dict[int, float] = {}  # by slice
         self.ticket = 1
 
     def __repr__(self) -> str:
@@ -225,12 +224,8 @@ class DedupLog:
         elif window.highest == NEVER and not window.seen:
             del self._windows[worker]  # its only push failed
 
-    def record_delta(self, worker: PeerId, index: int, version: int, recent: float) -> None:
-        """Record that a push which the log knows was a delta, and update ``version`` of a slice.
-
-        ``recent`` is the slice's recent divisor; see `paramserver.shard.dense.deltas`.
-        """
-        self._recent_divisors[index] = recent
+    def record_delta(self, worker: PeerId, index: int, version: int) -> None:
+        """Record that a push which the log knows was a delta, and update ``version`` of a slice."""
         if (window := self._windows.get(worker)) is not None:
             window.delta_versions[index] = version
 
@@ -238,10 +233,6 @@ class DedupLog:
         """Return the update count of slice ``index`` after a worker's latest delta, or 0 if unknown."""
         window = self._windows.get(worker)
         return window.delta_versions.get(index, 0) if window is not None else 0
-
-    def recent_divisor(self, index: int) -> float:
-        """Return the recent divisor of slice ``index``, or 0 if it has applied no delta."""
-        return self._recent_divisors.get(index, 0.0)
 
     # Replication
 
@@ -270,7 +261,7 @@ class DedupLog:
         else:
             self.record(worker, sequence, acknowledged_below, bit, ticket)
             if entry.delta_version:
-                self.record_delta(worker, index, entry.delta_version, entry.recent_divisor)
+                self.record_delta(worker, index, entry.delta_version)
 
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""
@@ -286,9 +277,9 @@ class DedupLog:
             sequences += [
                 number for number, seen in window.seen.items() if seen.applied >> index & 1
             ]
-            deltas = window.delta_versions.get(index, 0), self.recent_divisor(index)
+            version = window.delta_versions.get(index, 0)
             entries += [
-                DedupEntry(*worker, sequence, below, EntryKind.PUSH, window.ticket, *deltas)
+                DedupEntry(*worker, sequence, below, EntryKind.PUSH, window.ticket, version)
                 for sequence in sequences
             ]
         return entries
@@ -307,7 +298,6 @@ class DedupLog:
 
     def drop(self, index: int) -> None:
         """Forget the pushes to slice ``index``, which this shard no longer holds."""
-        self._recent_divisors.pop(index, None)
         for window in self._windows.values():
             window.delta_versions.pop(index, None)
             for sequence, seen in window.seen.items():

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
+from paramserver.shard.dense.deltas import Round
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, DeltaUpdates, StepUpdate
@@ -183,6 +184,7 @@ class Slice(SliceState):
         retained_steps: The number of previous BSP steps whose weights are kept.
         held: The steps that pulls in progress need; see `hold`.
         shadows: With compression, the weights that the workers hold.
+        round: The newest round of clients' deltas.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
         on_publish: The checkpoints in progress subscribe here, to be called after each update.
@@ -211,6 +213,7 @@ class Slice(SliceState):
         self.retained_steps = 1
         self.held: dict[int, HeldStep] = {}
         self.shadows: SliceShadows | None = None
+        self.round: Round | None = None
         self.bounded = False
         self.on_publish: list[Callable[[Slice], None]] = []
         self._buffers = buffers

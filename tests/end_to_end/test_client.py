@@ -53,10 +53,12 @@ def test_deltas_are_added_and_averaged() -> None:
         with pytest.raises(UserError, match="pull table 'w' with this handle"):
             second.push_delta({"b": np.ones(3)})
         first.push_delta({"b": np.zeros(3)})
-        for table, expected in ((first, 4), (first, 8), (second, 12), (first, 14), (second, 16)):
-            table.pull()
-            table.push_delta({"b": np.full(3, 4.0)})
-            assert table.pull()["b"].tolist() == [expected] * 3
+        for tables, expected in (([first], 4), ([second], 8), ([first, second], 14)):
+            for table in tables:
+                table.pull()
+            for table, delta in zip(tables, (4.0, 8.0), strict=False):
+                table.push_delta({"b": np.full(3, delta)})
+            assert first.pull()["b"].tolist() == [expected] * 3
         adam = client.create_table(
             "adam", np.zeros(3), optimizer=paramserver.Optimizer(name="adam")
         )

@@ -227,7 +227,7 @@ async def test_statistics_are_averaged(client: Client) -> None:
     await first.push_delta((np.full(2, 4), {"variance": [0.25]}))
     await second.push_delta((np.full(2, 4), {"variance": [0.125]}))
     weights, statistics = await first.pull()
-    assert weights.tolist() == [6, 6]
+    assert weights.tolist() == [4, 4]
     assert statistics["variance"].tolist() == [0.1875]
     with pytest.raises(UserError, match="table 'bsp' has statistics"):
         await client.create_table("bsp", np.zeros(2), statistics=np.ones(1), microbatches=2)

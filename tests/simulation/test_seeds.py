@@ -43,6 +43,7 @@ DELTA_PATHS = {
     "deltas divided by the workers",
     "deltas divided by their staleness",
     "deltas after a failover",
+    "deltas that joined a round",
     "deltas after a resume",
     "deltas replicated as pushes",
     "deltas forwarded by a backup",

@@ -55,6 +55,7 @@ class DeltaStream:
         self._spacing = Spacing(spec, None, uses_cpu=False)
         self._flat = aligned(spec.size)  # a copy of the user's arrays, as they were last read
         self._in_flight: dict[asyncio.Task[float], Fragment] = {}  # each returns its seconds
+        self._pushed: set[int] = set()  # slices
         self._is_open = False
         self._has_changed = False
         self._steps = 0
@@ -226,5 +227,9 @@ class DeltaStream:
         delta = await asyncio.to_thread(self._exchange.prepare, fragment)
         if math.isnan(delta.norm):
             raise NonFinite(f"weights for table {table.name!r} contain NaN or infinity: not sent")
-        await self._exchange.push(delta, table.router.timeout, wants_news=wants_news)
+        # Streams that start together push their first deltas from the same weights, as tasks do.
+        workers = 0 if self._pushed.isdisjoint(fragment.slices) else 1
+        self._pushed.update(fragment.slices)
+        timeout = table.router.timeout
+        await self._exchange.push(delta, timeout, workers=workers, wants_news=wants_news)
         return self._now() - started

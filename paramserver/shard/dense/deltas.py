@@ -21,9 +21,12 @@ deltas have at least the length 2, because equal workers push in varying order.
 
 The divisor counts from the worker's previous delta, and not from its pull, as staleness-aware SGD does
 (Zhang et al. 2016). After a barrier, N workers pull the same weights, so counting from the pull would
-add up their deltas to 1 + 1/2 + ... + 1/N times their mean. A client does not know N, so the count
-alone is its divisor. Its first delta has only its pull to count from, and is therefore divided at least
-by the slice's *recent divisor*; see `follow_divisor`.
+add up their deltas to 1 + 1/2 + ... + 1/N times their mean.
+
+A client's short task knows neither N nor a previous delta, so its divisor does count from its pull.
+Instead, the deltas of one pull form a `Round`, of which the slice keeps a running mean: the k-th delta
+replaces a k-th of what the round has added. For example, three tasks push 6, 0 and 9. The slice adds 6,
+(0 - 6) / 2 and (9 - 3) / 3, which is 5 in all. Only the primary keeps a round, and only the newest.
 
 For non-trainable state, such as a running variance, a delta carries the new values. The slice moves the
 same fraction of the way to them, so the result lies between two valid values. Only a slice's first
@@ -32,10 +35,11 @@ delta replaces them, because their initial values are arbitrary.
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
-RECENT_DIVISOR_DECAY = 0.25
+import numpy as np
+
+from paramserver.base import Floats
 
 
 class Divisor(NamedTuple):
@@ -43,40 +47,47 @@ class Divisor(NamedTuple):
 
     Attributes:
         value: The number by which it divides the delta.
-        recent: Its recent divisor afterward.
+        round: The `Round.pulled` of the round to which the delta belongs, if any.
     """
 
     value: int
-    recent: float
+    round: int | None = None
 
 
-def choose_divisor(
-    missed: int, length: int, workers: int, recent: float, *, is_first: bool
-) -> Divisor:
+def choose_divisor(updates: int, pulled: int, previous: int, length: int, workers: int) -> Divisor:
     """Return the divisor of a delta.
 
     Args:
-        missed: The pushes that the slice has applied since the sender's previous delta, or since its
-            pull if this is its first.
+        updates: The slice's update count.
+        pulled: That count in the weights from which the delta was trained.
+        previous: That count after the sender's previous delta, or 0 if the slice knows of none.
         length: How many pushes of each other worker the delta may miss without being stale.
-        workers: The number of workers in the run, or 0 for a client.
-        recent: The slice's recent divisor, or 0 before any delta.
-        is_first: True if the slice knows of no earlier delta of this sender.
+        workers: The least divisor, which is the number of a run's workers; 0 for a client's task.
     """
-    counted = 1 + missed // length
-    floor = math.ceil(recent) if is_first and not workers else workers
-    return Divisor(max(counted, floor), follow_divisor(recent, counted))
+    has_round = not workers and pulled >= previous
+    missed = max(updates - (pulled if has_round else previous or pulled), 0)
+    return Divisor(max(1 + missed // length, workers), pulled if has_round else None)
 
 
-def follow_divisor(recent: float, counted: int) -> float:
-    """Return a slice's recent divisor, after a delta whose divisor was ``counted`` without any floor.
+class Round(NamedTuple):
+    """The deltas of a slice that tasks have trained from the same weights.
 
-    The recent divisor follows the largest counts: with each delta it rises by at most 1, and falls by
-    at most `RECENT_DIVISOR_DECAY`.
-
-    For example, eight tasks pull the same weights, and each pushes through a new handle. Their counts
-    are 1 to 8, which raise the recent divisor to 8. The next eight have the same counts, but are
-    divided by 7 or 8 throughout. One straggler with a count of 100 raises it only to 9, whereas a plain
-    maximum would all but discard the deltas that follow.
+    Attributes:
+        pulled: The update count of those weights.
+        added: What these deltas have added to the slice's trainable weights.
     """
-    return min(max(float(counted), recent - RECENT_DIVISOR_DECAY), recent + 1)
+
+    pulled: int
+    added: Floats
+
+    def join(self, delta: Floats, divisor: int, change: Floats, added: Floats) -> None:
+        """Compute the undivided ``change`` for one more delta, and what the round has then ``added``.
+
+        ``delta`` and ``change`` may go on with non-trainable state, which is copied.
+        """
+        size = added.size
+        change[size:] = delta[size:]
+        with np.errstate(all="ignore"):  # the update rejects what overflows
+            np.subtract(delta[:size], self.added, out=change[:size])
+            np.divide(change[:size], divisor, out=added)
+            added += self.added

@@ -10,6 +10,7 @@ A push is a gradient, which is applied in full, or a *delta*, which a slice divi
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -17,9 +18,9 @@ from paramserver.base import Floats, PeerId
 from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
-from paramserver.shard.dense.deltas import Divisor, choose_divisor
+from paramserver.shard.dense.deltas import Divisor, Round, choose_divisor
 from paramserver.shard.dense.update_ops import Change, delta_change, plan_rows, update_ops
-from paramserver.shard.jobs import Checksum, Job, Op
+from paramserver.shard.jobs import Call, Checksum, Job, Op
 from paramserver.shard.messages import Push
 from paramserver.shard.replication.messages import AppliedDelta, DedupEntry, DeltaUpdates
 from paramserver.shard.rows.update import RowUpdate
@@ -29,7 +30,7 @@ from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 
-UNDIVIDED = Divisor(1, 0.0)
+UNDIVIDED = Divisor(1)
 """The divisor of a gradient."""
 
 
@@ -38,19 +39,17 @@ def _divisor_of(table: ShardTable, message: Push, slice_: Slice, pulled: int) ->
     if not message.is_delta:
         return UNDIVIDED
     previous = table.dedup.delta_version(PeerId(message.worker, message.incarnation), slice_.index)
-    missed = max(slice_.n - (previous or pulled), 0)
-    recent = table.dedup.recent_divisor(slice_.index)
-    return choose_divisor(missed, message.length, message.workers, recent, is_first=not previous)
+    return choose_divisor(slice_.n, pulled, previous, message.length, message.workers)
 
 
-def _log_push(table: ShardTable, message: Push, divisors: Mapping[Slice, Divisor]) -> None:
+def _log_push(table: ShardTable, message: Push, slices: Iterable[Slice]) -> None:
     """Record a push that slices have just published, for their backups and for later deltas."""
     worker = PeerId(message.worker, message.incarnation)
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
-    for slice_, divisor in divisors.items():
+    for slice_ in slices:
         if message.is_delta and table.holds(slice_):
-            table.dedup.record_delta(worker, slice_.index, slice_.n, divisor.recent)
-            entry = entry._replace(delta_version=slice_.n, recent_divisor=divisor.recent)
+            table.dedup.record_delta(worker, slice_.index, slice_.n)
+            entry = entry._replace(delta_version=slice_.n)
         if table.replication is not None:
             table.replication.record((slice_,), entry)
 
@@ -84,8 +83,8 @@ def apply_directly(
 
     Returns:
         The push's staleness, or None if nothing was changed and `SequencedPush` must handle the push.
-        That is the case for a retry, for an update that fails or resets the optimizer state, and for
-        a table with non-trainable state, training phases or sparse tables.
+        That is the case for a retry, a round's delta, an update that fails or resets the optimizer
+        state, and a table with non-trainable state, training phases or sparse tables.
 
     Raises:
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
@@ -108,6 +107,8 @@ def apply_directly(
         return None
     momentum = 0.0 if message.workers > 1 else momentum
     divisor = _divisor_of(table, message, slice_, message.slices[0].n)
+    if divisor.round is not None:
+        return None
     try:
         state = slice_.writable_state()
         out = table.buffers.empty(slice_.size)
@@ -126,7 +127,7 @@ def apply_directly(
     table.applied += 1
     slice_.publish(out, bounded=bounded)
     table.dedup.record(worker, sequence, below, 1 << slice_.index, message.ticket)
-    _log_push(table, message, {slice_: divisor})
+    _log_push(table, message, (slice_,))
     return staleness
 
 
@@ -177,7 +178,8 @@ class SequencedPush(Work):
         self.staleness: list[int] = []
         self._changes: list[Change] = []
         self._divisors: dict[Slice, Divisor] = {}
-        self._payloads = payloads or {}
+        self._rounds: dict[Slice, Round] = {}  # as they will be after the push
+        self._payloads = dict(payloads or {})
         self._checksums: dict[Slice, Checksum] = {}
         self._rows = dict(zip(slices, rows, strict=False))
         self._row_update: RowUpdate | None = None
@@ -227,6 +229,8 @@ class SequencedPush(Work):
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
         self._changes = [*map(self._plan_change, self.new, self._updates, strict=False)]
+        for change in self._changes:
+            ops += self._plan_round(change)
         ops += update_ops(self.table, self._changes)
         self._checksums = {
             change.slice: Checksum((change.out,))
@@ -255,6 +259,23 @@ class SequencedPush(Work):
             is_stale=message.workers > 1,
         )
 
+    def _plan_round(self, change: Change) -> list[Op]:
+        """Return the operations that make a task's delta a part of its round's mean."""
+        slice_ = change.slice
+        divisor, pulled = self._divisors[slice_]
+        earlier = slice_.round
+        if pulled is None or (earlier is not None and earlier.pulled > pulled):
+            return []
+        added = self.table.buffers.empty(slice_.size)[: self.table.trainable_size(slice_)]
+        self._rounds[slice_] = Round(pulled, added)
+        if earlier is None or earlier.pulled < pulled:
+            earlier = Round(pulled, np.broadcast_to(np.float32(0), added.shape))
+        else:
+            self._payloads.pop(slice_, None)  # a backup lacks the round, and so gets the weights
+        delta = change.gradient
+        change.gradient = self.table.buffers.empty(slice_.size)
+        return [Call(partial(earlier.join, delta, divisor, change.gradient, added))]
+
     def _applied_delta(self, slice_: Slice) -> AppliedDelta:
         message = self._message
         return AppliedDelta(message.scale, message.learning_rate, self._divisors[slice_].value)
@@ -264,6 +285,7 @@ class SequencedPush(Work):
         slice_ = change.slice
         earlier = slice_.last_update
         slice_.publish(change.out, bounded=bounded)
+        slice_.round = self._rounds.get(slice_, slice_.round)
         if slice_ in self._payloads:
             update = DeltaUpdates([self._applied_delta(slice_)], self._checksums[slice_].result)
             last = LastUpdate(update, [self._payloads[slice_]])
@@ -301,5 +323,6 @@ class SequencedPush(Work):
         # the reply may wait long for the commit
         self._updates = []
         self._changes = []
+        self._rounds = {}
         self._payloads = {}
         self._checksums = {}

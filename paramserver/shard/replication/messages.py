@@ -55,8 +55,6 @@ class DedupEntry(NamedTuple):
         kind: What the entry records, and so which of the other fields it uses.
         ticket: The push's ticket; see `paramserver.shard.dedup`.
         delta_version: The slice's update count after the worker's latest delta, or 0 if there is none.
-        recent_divisor: If ``delta_version`` is set, the slice's recent divisor; see
-            `paramserver.shard.dense.deltas`.
     """
 
     worker: Name
@@ -66,7 +64,6 @@ class DedupEntry(NamedTuple):
     kind: Annotated[EntryKind, Strict(False)] = EntryKind.PUSH
     ticket: Count = 0
     delta_version: Count = 0
-    recent_divisor: Magnitude = 0.0
 
 
 class VectorInfo(NamedTuple):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 from unittest import mock
@@ -69,7 +69,6 @@ class History(NamedTuple):
         pushes: Their identities.
         attempt: The attempt of the run that applied the last push.
         latest: For each worker of that attempt, the slice's update count after its last push.
-        recent: The slice's recent divisor in that attempt.
         primary: The replica that applied the last push.
     """
 
@@ -77,13 +76,13 @@ class History(NamedTuple):
     pushes: frozenset[PushId]
     attempt: int
     latest: dict[PeerId, int]
-    recent: float
     primary: Slice | None
 
 
 def _workers_of(message: Push) -> int:
-    """Return the least divisor of a push; 0 for every third, which stands in for a client's."""
-    return 0 if (message.incarnation + message.sequence) % 3 == 0 else message.workers
+    """Return the least divisor of a push; a worker's first and every third stand in for a task's."""
+    is_task = not message.sequence or (message.incarnation + message.sequence) % 3 == 0
+    return 0 if is_task else message.workers
 
 
 class Ledger:
@@ -111,10 +110,11 @@ class Ledger:
         self._histories: dict[tuple[int, int, bytes], History] = {}  # by slice, update and weights
         self._newest: dict[tuple[int, bytes], History] = {}  # by slice and weights
         self._before: dict[Slice, Floats] = {}
+        self._rounds: dict[Slice, tuple[int, Floats]] = {}  # the pull, and what its deltas added
         self._epochs_before: dict[tuple[int, int], int] = {}  # by attempt and pass of evaluation
         for index, span in enumerate(self._spans):
             initial = np.full(span.stop - span.start, INITIAL_WEIGHT, np.float32)
-            self._file(index, 0, initial, History(0 * initial, frozenset(), 0, {}, 0.0, None))
+            self._file(index, 0, initial, History(0 * initial, frozenset(), 0, {}, None))
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -154,7 +154,7 @@ class Ledger:
             self._before[slice_] = slice_.weights.array.copy()
             publish(slice_, array, bounded=bounded)
 
-        def on_applied(table: ShardTable, message: Push, slices: Mapping[Slice, Divisor]) -> None:
+        def on_applied(table: ShardTable, message: Push, slices: Collection[Slice]) -> None:
             if table.name == self._spec.table_name:
                 for slice_ in slices:
                     self._check_applied(table, message, slice_)
@@ -212,18 +212,23 @@ class Ledger:
             slice_.n, self._applied_at.get((push, slice_.index), slice_.n)
         )  # a deposed primary may apply it too
         latest = history.latest if history.attempt == attempt else {}
-        recent = history.recent if history.attempt == attempt else 0.0
         (pulled,) = (one.n for one in message.slices if one.slice == slice_.index)
-        counted = max(math.ceil((slice_.n - latest.get(worker, pulled)) / message.length), 1)
-        floor = _workers_of(message) or (0 if worker in latest else math.ceil(recent))
+        floor = _workers_of(message)
+        since = latest.get(worker, pulled) if floor else max(latest.get(worker, 0), pulled)
+        counted = max(math.ceil((slice_.n - since) / message.length), 1)
         divisor = max(counted, floor)
+        change = delta.sent / divisor
+        newest, added = self._rounds.get(slice_, (-1, 0 * change))
+        if not floor and since == pulled >= newest:
+            self._events["deltas that joined a round"] += pulled == newest
+            added = added * (pulled == newest)
+            change = (delta.sent - added) / divisor
+            self._rounds[slice_] = pulled, added + change
         if push in history.pushes:
             self._fail(f"{slice_} applied {push} twice")
         if message.workers < 1:
             self._fail(f"{push} does not state the number of workers")
-        if table.dedup.recent_divisor(slice_.index) != recent:
-            self._fail(f"{slice_} has lost its recent divisor of {recent}")
-        if abs(new - old - delta.sent / divisor).max() > ROUNDING:
+        if abs(new - old - change).max() > ROUNDING:
             self._fail(f"{slice_} did not divide {push} by {divisor}")
         self._events["deltas divided by their staleness"] += counted > max(floor, 1)
         self._events["deltas divided by the workers"] += _workers_of(message) > counted
@@ -236,7 +241,6 @@ class Ledger:
             history.pushes | {push},
             attempt,
             {**latest, worker: slice_.n},
-            sorted((recent - 0.25, counted, recent + 1))[1],
             slice_,
         )
         self._file(slice_.index, slice_.n, new, following)

@@ -24,7 +24,7 @@ def divisors(order: str) -> list[int]:
     found = []
     for name in order:
         before = weights(shard)
-        shard.finish(shard.push(PeerId(name, 1), sequences[name], 1.0, is_delta=True))
+        shard.finish(shard.push(PeerId(name, 1), sequences[name], 1.0, is_delta=True, workers=1))
         sequences[name] += 1
         (moved,) = np.unique(before - weights(shard))
         found.append(round(1 / moved))
@@ -65,20 +65,20 @@ def test_a_long_delta_may_miss_more_pushes(length: int, divisor: int) -> None:
 
 def test_a_retried_delta_counts_once_and_each_slice_counts_for_itself() -> None:
     shard = FakeShard()
-    shard.finish(shard.push(B, 0, 1.0, is_delta=True))
-    shard.finish(shard.push(A, 0, 1.0, is_delta=True, slices=shard.slices[:2]))
-    shard.finish(shard.push(A, 0, 1.0, is_delta=True, slices=shard.slices[:2]))
-    shard.finish(shard.push(B, 1, 1.0, is_delta=True))
+    shard.finish(shard.push(B, 0, 1.0, is_delta=True, workers=1))
+    shard.finish(shard.push(A, 0, 1.0, is_delta=True, workers=1, slices=shard.slices[:2]))
+    shard.finish(shard.push(A, 0, 1.0, is_delta=True, workers=1, slices=shard.slices[:2]))
+    shard.finish(shard.push(B, 1, 1.0, is_delta=True, workers=1))
     assert [{*slice_.weights.array.tolist()} for slice_ in shard.slices] == [{-2}, {-2}, {-2}]
     assert [slice_.n for slice_ in shard.slices] == [3, 3, 2]
 
 
 def test_state_moves_toward_the_pushed_values_and_never_past_them() -> None:
     shard = FakeShard(state=100)
-    shard.finish(shard.push(A, 0, 8.0, is_delta=True))
+    shard.finish(shard.push(A, 0, 8.0, is_delta=True, workers=1))
     assert (weights(shard)[-100:] == 8).all()
-    shard.finish(shard.push(B, 0, 0.0, is_delta=True))
-    shard.finish(shard.push(A, 1, 0.0, is_delta=True))
+    shard.finish(shard.push(B, 0, 0.0, is_delta=True, workers=1))
+    shard.finish(shard.push(A, 1, 0.0, is_delta=True, workers=1))
     assert weights(shard).tolist() == [-8] * (SIZE - 100) + [2] * 100
 
 
@@ -95,12 +95,30 @@ def test_the_number_of_workers_is_a_floor() -> None:
     assert moves == pytest.approx([1 / 4] * 4 + [1 / 5])
 
 
-@pytest.mark.parametrize("tasks", [8, 100])
-def test_rounds_of_new_handles_move_about_as_far_as_their_mean(tasks: int) -> None:
+@pytest.mark.parametrize("keeps_handles", [False, True])
+def test_each_round_of_tasks_moves_by_its_mean(
+    rng: np.random.Generator, keeps_handles: bool
+) -> None:
+    shard = FakeShard(state=100)
+    for number, tasks in enumerate([10, 1, 40, 3, 40]):
+        before = weights(shard)
+        pulled = shard.slices[0].n
+        values = rng.uniform(1, 2, tasks)
+        for task in rng.permutation(tasks):
+            handle = PeerId(f"t{task}", 1 if keeps_handles else number)
+            shard.finish(shard.push(handle, number, values[task], is_delta=True, pulled=pulled))
+        assert (before - weights(shard))[:-100] == pytest.approx(values.mean(), rel=1e-5)
+        assert weights(shard)[-100:] == pytest.approx(values.mean(), rel=1e-5)
+
+
+def test_a_round_takes_nothing_back_from_other_pushes() -> None:
     shard = FakeShard()
-    for first in range(0, 3 * tasks, tasks):
-        total = sum(moved_by(shard, f"t{first + index}", first) for index in range(tasks))
-    assert 1 <= total < 1.2
+    shard.finish(shard.push(A, 0, 0.0))
+    assert moved_by(shard, "first", 1) == 1
+    shard.finish(shard.push(A, 1, 64.0))
+    assert moved_by(shard, "straggler", 0) == 1 / 4
+    assert moved_by(shard, "second", 1) == 0  # it equals the mean
+    assert (weights(shard) == -65.25).all()
 
 
 def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
@@ -108,7 +126,7 @@ def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
     assert [moved_by(shard, f"t{index}", index) for index in range(50)] == [1] * 50
     moved_by(shard, "straggler", 0)
     moves = [moved_by(shard, f"t{index}", index) for index in range(51, 56)]
-    assert moves == pytest.approx([0.5] * 4 + [1])
+    assert moves == pytest.approx([1] * 5)
 
 
 @pytest.mark.parametrize(("workers", "momentum"), [(0, 0.9), (1, 0.9), (2, 0.0)])
