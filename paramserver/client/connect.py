@@ -21,6 +21,7 @@ from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
+from paramserver.client.statistics import refuse_statistics
 from paramserver.client.table import TableClient
 from paramserver.client.values import check_path, concatenate, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
@@ -176,7 +177,7 @@ class Client:
             A handle to the table.
 
         Raises:
-            UserError: An argument is invalid; nothing was sent.
+            UserError: An argument is invalid, or ``initial`` has running statistics; nothing was sent.
             NotReady: The cluster has no shard, or had no leader within the timeout.
             TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
             Rejected: The cluster map has no room for another table.
@@ -192,6 +193,9 @@ class Client:
             ```
         """
         check_table_name(name)
+        if not versioned:
+            takes_gradients = optimizer is not None or microbatches is not None
+            refuse_statistics(name, split_value(name, initial)[1], takes_gradients=takes_gradients)
         state = 0
         if statistics is not None:
             if optimizer is not None or microbatches is not None or versioned:

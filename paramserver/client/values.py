@@ -195,39 +195,18 @@ def as_array(table: str, path: str, value: object, *, exact: bool = False) -> np
     return array
 
 
-def updatable_arrays(table: str, value: object, spec: TableSpec) -> dict[str, Any]:
-    """Return the NumPy arrays or PyTorch tensors in ``value`` themselves, by their paths.
+def leaves_of(
+    table: str, value: object, spec: TableSpec, convert: Callable[[str, Any], Any]
+) -> dict[str, Any]:
+    """Return what ``convert`` makes of the path and the array of each leaf in ``value``, by path.
 
     Raises:
-        UserError: The structure or shapes differ from the table's, or an array cannot be updated in
-            place with float32 values. That includes one that occurs twice, and would be updated twice.
+        UserError: The structure or shapes differ from the table's.
     """
     arrays: dict[str, Any] = {}
-    _collect(table, arrays, value, "", 0, spec.shapes, partial(_require_updatable, table))
+    _collect(table, arrays, value, "", 0, spec.shapes, convert)
     require_shapes(table, arrays, spec)
-    paths: dict[int, str] = {}  # by the address of their first element
-    for path, array in arrays.items():
-        address = array.ctypes.data if isinstance(array, np.ndarray) else array.data_ptr()
-        if math.prod(array.shape) and (first := paths.setdefault(address, path)) != path:
-            raise UserError(
-                f"table {table!r} expects each array once, but {path!r:.80} is also {first!r:.80}: "
-                "leave one of them out of the table"
-            )
     return arrays
-
-
-def _require_updatable(table: str, path: str, array: Any) -> Any:
-    """Return ``array``; raise `UserError` unless float32 values can be written to it."""
-    is_tensor = isinstance(array, getattr(sys.modules.get("torch"), "Tensor", ()))
-    is_writable = is_tensor or (isinstance(array, np.ndarray) and array.flags.writeable)
-    dtype = str(getattr(array, "dtype", "numbers")).removeprefix("torch.")
-    if not is_writable or dtype != "float32":
-        raise UserError(
-            f"table {table!r} expects a writable NumPy array or PyTorch tensor of float32"
-            f"{f' for {path!r:.80}' if path else ''}, not this {type(array).__name__} of {dtype}: "
-            "convert it, leave it out of the table, or use push_delta()"
-        )
-    return array
 
 
 def flatten(table: str, value: object, spec: TableSpec) -> Floats:

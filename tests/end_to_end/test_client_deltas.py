@@ -220,6 +220,33 @@ async def test_a_table_from_before_compression_still_takes_deltas() -> None:
         assert np.array_equal(await table.pull(), np.arange(SIZE))
 
 
+@pytest.mark.parametrize("hosts", [1, 2])
+async def test_a_round_of_tasks_moves_the_table_by_their_mean(hosts: int) -> None:
+    async with two_shards(hosts) as (_, client):
+        for count in (10, 3):
+            tasks = [await create(client) for _ in range(count)]
+            pulled = [await task.pull() for task in tasks]
+            await asyncio.gather(
+                *(task.push_delta(at + 1 - pulled[at]) for at, task in enumerate(tasks))
+            )
+            assert await tasks[0].pull() == pytest.approx((count + 1) / 2, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {"norm.weight": np.ones(2), "norm.running_var": np.ones(2)},
+        {"params": np.ones(2), "batch_stats": {"var": np.ones(2)}},
+        [np.ones((2, 2)), np.zeros(2), np.ones(2), np.array(0)],
+    ],
+)
+async def test_statistics_among_the_weights_are_refused(client: Client, value: object) -> None:
+    with pytest.raises(UserError, match="running statistic: .*statistics="):
+        await client.create_table("w", value)
+    with pytest.raises(UserError, match="running statistic: .*its own statistics"):
+        await client.create_table("w", value, microbatches=2)
+
+
 async def test_statistics_are_averaged(client: Client) -> None:
     first = await client.create_table("w", np.zeros(2), statistics={"variance": np.ones(1)})
     second = await client.open_table("w")

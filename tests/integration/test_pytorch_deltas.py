@@ -3,7 +3,7 @@
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from statistics import median
 
@@ -61,6 +61,62 @@ def test_a_stream_updates_tensors_in_place() -> None:
             table.stream_deltas(step.bfloat16()),
         ):
             pass
+
+
+def normalized_model() -> torch.nn.Sequential:
+    return torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
+
+
+def copy_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    return {name: one.clone() for name, one in model.state_dict().items()}
+
+
+@pytest.mark.parametrize("optimizer", [None, paramserver.Optimizer(name="adamw")])
+def test_a_state_dict_with_batch_norm_is_refused_with_a_line_that_works(optimizer) -> None:
+    model = normalized_model()
+    with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
+        for state in (model.state_dict(), [one.numpy() for one in model.state_dict().values()]):
+            with pytest.raises(UserError, match=r"running statistic.*named_parameters") as caught:
+                client.create_table("w", state, optimizer=optimizer)
+            assert ("statistics=" in str(caught.value)) == (optimizer is None)
+        client.create_table("published", model.state_dict(), versioned=True)
+        parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
+        table = client.create_table("w", parameters, statistics=buffers)
+        with table.stream_deltas((parameters, buffers), max_steps=2) as stream:
+            for _ in range(9):
+                model(torch.randn(8, 4)).square().mean().backward()
+                torch.optim.SGD(parameters.values(), lr=0.01).step()
+                stream.step()
+        statistics = table.pull()[1]
+    assert statistics["1.num_batches_tracked"] == model[1].num_batches_tracked > 0
+    assert np.array_equal(statistics["1.running_var"], model[1].running_var)
+
+
+@pytest.mark.parametrize(
+    ("change", "lost"),
+    [
+        (lambda model: model.load_state_dict(copy_of(model), assign=True), "0.weight"),
+        (lambda model: setattr(model[0], "bias", torch.nn.Parameter(torch.ones(3))), "0.bias"),
+        (lambda model: setattr(model, "1", torch.nn.BatchNorm1d(3)), "1.weight"),
+        (lambda model: model.load_state_dict(copy_of(model)), None),
+        (lambda model: setattr(model, "0", torch.nn.Sequential(model[0])), None),
+        (lambda model: normalized_model().load_state_dict(copy_of(model), assign=True), None),
+    ],
+    ids=["assigned", "a parameter", "a layer", "copied", "wrapped", "another model"],
+)
+def test_a_stream_refuses_a_step_of_replaced_tensors(change, lost: str | None) -> None:
+    model = normalized_model()
+    parameters = dict(model.named_parameters())
+    with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
+        table = client.create_table("w", parameters)
+        expected = pytest.raises(UserError, match=f"replaced '{lost}'") if lost else nullcontext()
+        with expected, table.stream_deltas(parameters) as stream:
+            parameters["1.bias"].detach().add_(1)
+            stream.step()
+            change(model)
+            parameters["1.bias"].detach().add_(1)
+            stream.step()
+        assert lost or (table.pull()["1.bias"] == 2).all()
 
 
 def test_reader_gets_the_statistics_of_concurrent_workers(

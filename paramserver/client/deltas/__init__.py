@@ -7,4 +7,5 @@ Start reading at `exchange`.
     spacing    starts an asynchronous worker's exchanges by that rule
     drift      chooses the factor on a worker's learning rate
     stream     runs the exchanges beside a user's training loop
+    arrays     reads and overwrites that loop's arrays
 """

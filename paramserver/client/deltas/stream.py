@@ -1,25 +1,24 @@
 """Exchanges the deltas of a user's training loop in the background, as a run's worker does.
 
 `paramserver.client.deltas.exchange` has the arithmetic, and `paramserver.client.deltas.spacing` the
-timing. This module copies between the user's arrays and the table's flat one. It touches those arrays
-only within the user's calls, and on the user's thread, whose GPU stream may still be computing them.
+timing. This module touches the user's arrays only within the user's calls, and on the user's thread,
+whose GPU stream may still be computing them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import sys
 import zlib
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
 from paramserver.base import Floats, aligned, precise_clock, thread_clock
+from paramserver.client.deltas.arrays import UserArrays
 from paramserver.client.deltas.exchange import DeltaExchange, Fragment
 from paramserver.client.deltas.spacing import Spacing
-from paramserver.client.values import check_integer, updatable_arrays, views
+from paramserver.client.values import check_integer
 from paramserver.config import TableSpec, optimizer_spec
 from paramserver.errors import NonFinite, UserError
 from paramserver_kernels.codec import REFERENCE
@@ -48,8 +47,8 @@ class DeltaStream:
 
     def __init__(self, table: TableClient, weights: object, max_steps: int, compress: bool) -> None:
         self._table = table
-        self._spec = spec = table.router.entry.spec
-        self._weights = weights
+        spec = table.router.entry.spec
+        self._arrays = UserArrays(table.name, weights, spec)
         self._max_steps = max(check_integer(max_steps, "values of max_steps"), 1)
         self._exchange = DeltaExchange(table, REFERENCE if compress else None)
         self._spacing = Spacing(spec, None, uses_cpu=False)
@@ -80,8 +79,8 @@ class DeltaStream:
         leave the block. No step has then been pushed twice, but the latest ones may be lost.
 
         Raises:
-            UserError: The block is not open, the arrays no longer suit the table, or training has
-                never changed them, because it works on a copy.
+            UserError: The block is not open, the arrays no longer suit the table, a PyTorch model has
+                replaced one of them, or training has never changed them, because it works on a copy.
             NonFinite: The weights contain NaN or infinity, which were not pushed.
             RequestFailed, NotReady: A shard did not respond within the client's timeout.
         """
@@ -97,6 +96,7 @@ class DeltaStream:
         """Count a step, and return True if the next exchange is overdue, so that it must `wait`."""
         if not self._is_open:
             raise UserError(f"call step() within the with block of table {self._table.name!r}")
+        self._arrays.require_in_use()
         self._steps += 1
         self._table.drift_control.count_steps(1)
         self._spacing.record_steps(1, self._now() - self._step_began)
@@ -125,9 +125,9 @@ class DeltaStream:
             fragment = self._in_flight[task]
             self._spacing.record_exchange(fragment, task.result())
             started = self._cpu_time()
-            self._read(fragment)
+            self._arrays.read(fragment.span, self._flat)
             self._table.drift_control.record(self._exchange.rebase(fragment, self._flat))
-            self._write(fragment)
+            self._arrays.write(fragment.span, self._flat)
             self._spacing.record_work(self._cpu_time() - started, stalls=True)
             self._spacing.in_flight.remove(fragment)
             del self._in_flight[task]
@@ -136,7 +136,7 @@ class DeltaStream:
         """Copy a fragment for its push, and check that ``patience`` steps have changed some weight."""
         exchange = self._exchange
         started = self._cpu_time()
-        self._read(fragment)
+        self._arrays.read(fragment.span, self._flat)
         exchange.sent[fragment.span] = self._flat[fragment.span]
         self._spacing.record_work(self._cpu_time() - started, stalls=True)
         if not self._has_changed:
@@ -151,27 +151,7 @@ class DeltaStream:
     def load(self, values: Floats) -> None:
         """Overwrite all weights with ``values``, float32 [size]."""
         self._flat[:] = values
-        self._write(self._exchange.whole)
-
-    def _arrays_in(self, fragment: Fragment) -> Iterator[tuple[Any, Floats]]:
-        """Yield each of the user's arrays that overlaps a fragment, with its part of the flat copy."""
-        arrays = updatable_arrays(self._table.name, self._weights, self._spec)
-        start = 0
-        for path, view in views(self._spec, self._flat):
-            if start < fragment.span.stop and start + view.size > fragment.span.start:
-                yield arrays[path], view
-            start += view.size
-
-    def _read(self, fragment: Fragment) -> None:
-        for array, view in self._arrays_in(fragment):
-            view[...] = array if isinstance(array, np.ndarray) else array.numpy(force=True)
-
-    def _write(self, fragment: Fragment) -> None:
-        for array, view in self._arrays_in(fragment):
-            if isinstance(array, np.ndarray):
-                array[...] = view
-            else:
-                array.detach().copy_(sys.modules["torch"].from_numpy(view))
+        self._arrays.write(self._exchange.whole.span, self._flat)
 
     # The parts that use the network.
 
@@ -187,6 +167,7 @@ class DeltaStream:
             self._spacing.record_probe(await self._exchange.probe(timeout))
         await self._exchange.pull(timeout)
         self._is_open = True
+        self._arrays.watch()
         return self._exchange.base.weights
 
     async def start(self, fragment: Fragment) -> None:
@@ -215,6 +196,7 @@ class DeltaStream:
     async def close(self) -> None:
         """Cancel the exchanges in flight."""
         self._is_open = False
+        self._arrays.unwatch()
         for task in self._in_flight:
             task.cancel()
         await asyncio.gather(*self._in_flight, return_exceptions=True)
