@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from paramserver.base import Floats, aligned, precise_clock, thread_clock
+from paramserver.base import Floats, aligned, call_in_thread, precise_clock, thread_clock
 from paramserver.client.deltas.arrays import UserArrays
 from paramserver.client.deltas.exchange import DeltaExchange, Fragment
 from paramserver.client.deltas.spacing import Spacing
@@ -206,7 +206,7 @@ class DeltaStream:
         """Push a fragment's delta, and return the seconds that this has taken."""
         table = self._table
         started = self._now()
-        delta = await asyncio.to_thread(self._exchange.prepare, fragment)
+        delta = await call_in_thread(self._exchange.prepare, fragment)
         if math.isnan(delta.norm):
             raise NonFinite(f"weights for table {table.name!r} contain NaN or infinity: not sent")
         # Streams that start together push their first deltas from the same weights, as tasks do.
