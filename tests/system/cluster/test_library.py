@@ -17,7 +17,7 @@ import pytest
 
 import paramserver
 from paramserver import Optimizer, SyncClient
-from paramserver.client import sync
+from paramserver.client import sync, thread
 from paramserver.client.table import TableClient
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import (
@@ -277,10 +277,11 @@ def test_client_closes_when_unreferenced_and_rejects_use_after_fork(shard: str) 
     assert threads() == 0
 
 
-def test_blocked_client_thread_times_out(
+async def test_blocked_client_thread_times_out(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sync, "GRACE_PERIOD", 0.1)
+    """A caller that is inside an event loop leaves its call to the client's thread."""
+    monkeypatch.setattr(thread, "GRACE_PERIOD", 0.1)
     blocked = threading.Event()
 
     async def block() -> None:
