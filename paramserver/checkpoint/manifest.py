@@ -27,7 +27,7 @@ from paramserver.migrations import migrate_manifest
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
 
-FORMAT = StoredFormat("paramserver-checkpoint", version=15, oldest=13, migrate=migrate_manifest)
+FORMAT = StoredFormat("paramserver-checkpoint", version=16, oldest=13, migrate=migrate_manifest)
 """The format of a checkpoint.
 
 Its version covers the manifest and every file that it lists, because the manifest is always read first.

@@ -169,9 +169,10 @@ class Client:
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.
             exist_ok: Open the table if it exists with the same shapes and settings, so
-                that several processes can share it. Existing weights are never overwritten. If its
-                creator has not set all weights within half the timeout, ``initial`` supplies the
-                missing slices, or all of a versioned table.
+                that several processes can share it. If you give no learning rate, the table keeps its
+                own. Existing weights are never overwritten. If its creator has not set all weights
+                within half the timeout, ``initial`` supplies the missing slices, or all of a
+                versioned table.
 
         Returns:
             A handle to the table.
@@ -213,7 +214,7 @@ class Client:
             "min_slice_bytes": min_slice_bytes,
         }
         if optimizer is not None:
-            fields["optimizer"] = optimizer
+            fields["optimizer"] = _with_default_rate(Optimizer, optimizer)
         if microbatches is not None:
             fields |= {"consistency": "bsp", "microbatches": microbatches}
         if versioned:
@@ -228,7 +229,9 @@ class Client:
                 # A run uses two bits, but a client's last delta may be large and is never corrected.
                 spec = parse_table_spec(name, fields | {"compression": Compression(codec="int4")})
             value = unflatten(spec, concatenate(name, arrays, spec))
-        return await self._create_or_roll_back(name, spec, value, exist_ok=exist_ok)
+        return await self._create_or_roll_back(
+            name, spec, value, exist_ok=exist_ok, any_rate=not _has_rate(optimizer)
+        )
 
     async def create_sparse_table(
         self,
@@ -263,7 +266,8 @@ class Client:
                 synchronous (BSP); see `SparseTableClient.push_microbatch`.
             slices: The number of hash partitions, which limits the shards that can share the table. It
                 cannot be changed later. Each adds a little time to every call.
-            exist_ok: Open the table if it exists with the same settings.
+            exist_ok: Open the table if it exists with the same settings. If you give no learning
+                rate, the table keeps its own.
 
         Returns:
             A handle to the table.
@@ -281,7 +285,7 @@ class Client:
         """
         rows = {
             "dim": dim,
-            "optimizer": optimizer,
+            "optimizer": _with_default_rate(SparseOptimizer, optimizer),
             "init_scale": init_scale,
             "seed": seed,
             "admit_after": admit_after,
@@ -291,17 +295,21 @@ class Client:
         spec = sparse_table_spec(name, rows, slices, microbatches)
         empty = np.empty(0, np.float32)
         return SparseTableClient(
-            await self._create_or_roll_back(name, spec, empty, exist_ok=exist_ok)
+            await self._create_or_roll_back(
+                name, spec, empty, exist_ok=exist_ok, any_rate=not _has_rate(optimizer)
+            )
         )
 
     async def _create_or_roll_back(
-        self, name: str, spec: TableSpec, value: object, *, exist_ok: bool
+        self, name: str, spec: TableSpec, value: object, *, exist_ok: bool, any_rate: bool
     ) -> TableClient:
         deadline = self._deadline()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
         known = await self.cluster_map()
         cluster_id = known.cluster_id if known.founded else None
-        message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation, cluster_id)
+        message = CreateTable(
+            name, spec.model_dump(mode="json"), exist_ok, creation, cluster_id, any_rate
+        )
         if exist_ok:  # never roll back: another client may be using the table already
             with contextlib.suppress(UnknownTable):  # an exclusive creator has rolled it back
                 return await self._create(message, value, deadline)
@@ -432,6 +440,20 @@ class Client:
 
     def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + self._timeout
+
+
+def _with_default_rate(kind: type[Optimizer | SparseOptimizer], optimizer: object) -> object:
+    """Give an optimizer's name, or a dict of its settings, the rate that ``kind(...)`` would choose."""
+    if isinstance(optimizer, str) and kind is SparseOptimizer:
+        optimizer = {"name": optimizer}
+    return kind.with_default_rate(optimizer) if isinstance(optimizer, dict) else optimizer
+
+
+def _has_rate(optimizer: object) -> bool:
+    """Return True if the user has stated a learning rate in the argument ``optimizer``."""
+    if isinstance(optimizer, Optimizer | SparseOptimizer):
+        return "learning_rate" in optimizer.model_fields_set
+    return isinstance(optimizer, dict) and "learning_rate" in optimizer
 
 
 @contextlib.asynccontextmanager

@@ -68,6 +68,7 @@ class CreateTable(RequestMessage[TablesChanged]):
         exist_ok: Accept an existing table with the same spec.
         creation: A random idempotency token, by which the leader recognizes retries.
         cluster_id: The ID of the cluster that the client has been using, if it knows one.
+        any_rate: With ``exist_ok``, accept an existing table whatever its learning rate.
     """
 
     name: str
@@ -75,6 +76,7 @@ class CreateTable(RequestMessage[TablesChanged]):
     exist_ok: bool = True
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     cluster_id: RandomId | None = None
+    any_rate: bool = False
 
 
 Size = Annotated[int, Field(ge=0, lt=1 << 63)]

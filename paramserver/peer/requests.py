@@ -170,13 +170,7 @@ class RequestRouter:
                 version = await self.leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None
-                version = await self.leader.create_table(
-                    name,
-                    spec,
-                    creation=message.creation,
-                    exist_ok=message.exist_ok,
-                    cluster_id=message.cluster_id,
-                )
+                version = await self.leader.create_table(message, spec)
             return Response(TablesChanged(version))
         if self.coordinator is None:
             raise NotReady(f"peer {self.me.name} has not joined its coordinator yet")

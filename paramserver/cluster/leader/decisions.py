@@ -99,6 +99,7 @@ def add_table(
     *,
     creation: int = 0,
     exist_ok: bool = True,
+    any_rate: bool = False,
 ) -> ClusterMap:
     """Return the cluster map with a new client table added.
 
@@ -112,6 +113,7 @@ def add_table(
         max_bytes: Size limit of the map, serialized as JSON.
         creation: Idempotency token of the request; 0 for none.
         exist_ok: Accept an existing table with the same spec.
+        any_rate: Ignore the learning rates when comparing the specs.
 
     Raises:
         TableExists: A table with this name exists and ``exist_ok`` is False or its spec differs.
@@ -122,7 +124,7 @@ def add_table(
     if entry is not None:
         if creation and entry.creation == creation:
             return view.map
-        differences = _describe_differences(entry.spec, spec)
+        differences = _describe_differences(entry.spec, spec, any_rate=any_rate)
         if exist_ok and not differences:
             return view.map
         if differences:
@@ -163,7 +165,7 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
     return view.map.without_table(name)
 
 
-def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
+def _describe_differences(existing: TableSpec, requested: TableSpec, *, any_rate: bool) -> str:
     """Describe the first few differences between two table specs; empty if they are equal."""
     if existing.rows.keys() != requested.rows.keys():
         return "sparse rows" if existing.rows else "dense weights, not sparse rows"
@@ -175,6 +177,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
         for key in old | new
         if old.get(key) != new.get(key)
+        and not (any_rate and key.startswith("optimizer.learning_rate"))
     ]
     return join_first(diffs, MAX_DIFFS, "; ")
 

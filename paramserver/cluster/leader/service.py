@@ -60,7 +60,7 @@ from paramserver.cluster.map import ClusterMap, parse_map, read_map
 from paramserver.cluster.map_entries import RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.member_info import MemberInfo
-from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply, SetSpareHosts
+from paramserver.cluster.messages import CreateTable, GetMap, MapVersion, ProbeReply, SetSpareHosts
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec
@@ -283,10 +283,8 @@ class Leader:
                 log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
                 await self.coordinator.records.delete_config(spec.name, as_leader=True)
 
-    async def create_table(
-        self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool, cluster_id: str | None
-    ) -> MapVersion:
-        """Add a table to the cluster ``cluster_id``. See `add_table` for the other arguments.
+    async def create_table(self, request: CreateTable, spec: TableSpec) -> MapVersion:
+        """Add the table that a client has requested; ``spec`` is its validated specification.
 
         Returns:
             The version of a map that contains the table.
@@ -297,6 +295,8 @@ class Leader:
             Rejected: The map would exceed its size limit.
             WrongCluster: This is another cluster.
         """
+        name = request.name
+        cluster_id = request.cluster_id
 
         def create(view: LeaderView) -> ClusterMap:
             if cluster_id is not None and view.map.cluster_id not in (None, cluster_id):
@@ -305,7 +305,13 @@ class Leader:
                     f"{view.map.cluster_id}: to use that one, connect again"
                 )
             added = add_table(
-                view, name, spec, MAX_TABLES_BYTES, creation=creation, exist_ok=exist_ok
+                view,
+                name,
+                spec,
+                MAX_TABLES_BYTES,
+                creation=request.creation,
+                exist_ok=request.exist_ok,
+                any_rate=request.any_rate,
             )
             return with_durable_table(view, added, name, time.time())
 

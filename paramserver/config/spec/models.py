@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -18,6 +19,33 @@ class FrozenModel(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)
+
+
+class OptimizerModel(FrozenModel):
+    """An optimizer whose constructor chooses the default learning rate by the algorithm's ``name``.
+
+    Validation does not, because stored documents omit a rate that equals the field's own default.
+    """
+
+    default_rates: ClassVar[Mapping[str, float]] = {}
+    """The default learning rate of each algorithm for which it is not the field's default."""
+
+    def __init__(self, /, **values: Any) -> None:
+        super().__init__(**self.with_default_rate(values))
+        if "learning_rate" not in values:
+            self.model_fields_set.discard("learning_rate")
+
+    __init__.__pydantic_base_init__ = True  # type: ignore[attr-defined]  # validation skips it
+
+    @classmethod
+    def with_default_rate(cls, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a user's unvalidated settings, with the algorithm's rate wherever they give none."""
+        rate = cls.default_rates.get(str(values.get("name")))
+        default = {} if rate is None else {"learning_rate": rate}
+        filled = {**default, **values}
+        if isinstance(phases := values.get("phases"), list | tuple):
+            filled["phases"] = [default | one if isinstance(one, dict) else one for one in phases]
+        return filled
 
 
 def format_spec_error(error: ValidationError, model: type[BaseModel], depth: int = 1) -> str:

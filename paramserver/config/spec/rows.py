@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Annotated, Any, Literal, NamedTuple, Self
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
 from pydantic import Field, ValidationError, model_validator
 
 from paramserver.base import Floats
-from paramserver.config.spec.models import Fraction, FrozenModel, format_spec_error
+from paramserver.config.spec.models import Fraction, FrozenModel, OptimizerModel, format_spec_error
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER, Rate
 from paramserver.errors import BadMessage, UserError
 
@@ -47,7 +47,7 @@ _USED_BY = {
 }
 
 
-class SparseOptimizer(FrozenModel):
+class SparseOptimizer(OptimizerModel):
     """The optimizer of a sparse table. It updates only the rows that have a gradient.
 
     Schedules and Adam's bias correction count the table's updates, not those of a row.
@@ -58,8 +58,8 @@ class SparseOptimizer(FrozenModel):
             et al. 2013). FTRL derives the weights from its sums of gradients, so it forgets a row's
             initial value: use it for linear weights.
         learning_rate: A constant, a list of ``[first_update, rate]`` pairs, or a decay schedule from
-            `paramserver.config.spec.rates`. In FTRL it is alpha, so a change of the rate also
-            rescales a row's weights at its next update.
+            `paramserver.config.spec.rates`. The default is 0.001 for "adam", and otherwise 0.1. In
+            FTRL it is alpha, so a change of the rate also rescales a row's weights at its next update.
         warmup: The number of updates over which the learning rate ramps up linearly.
         beta1: Adam's decay rate for the first moment.
         beta2: Adam's decay rate for the second moment.
@@ -80,6 +80,8 @@ class SparseOptimizer(FrozenModel):
         SparseOptimizer(name="ftrl", learning_rate=0.1, l1=1.0)
         ```
     """
+
+    default_rates: ClassVar = {"adam": 0.001}
 
     name: SparseOptimizerName = "adagrad"
     learning_rate: Rate = 0.1

@@ -10,13 +10,13 @@ from dataclasses import fields
 from functools import cached_property
 from itertools import pairwise
 from operator import attrgetter
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
 
 from paramserver.base import Consistency
 from paramserver.config.spec.dtypes import PackedArray, packed_layout, packed_size
-from paramserver.config.spec.models import Fraction, FrozenModel, format_spec_error
+from paramserver.config.spec.models import Fraction, FrozenModel, OptimizerModel, format_spec_error
 from paramserver.config.spec.rates import (
     MAX_SAFE_INTEGER,
     Momentum,
@@ -125,7 +125,7 @@ Phases = Annotated[
 ]
 
 
-class Optimizer(Hyperparameters, FrozenModel):
+class Optimizer(Hyperparameters, OptimizerModel):
     """The optimizer that the shards apply to pushed gradients, and its hyperparameters.
 
     Schedules count the updates that a shard has applied to each slice, starting at 0.
@@ -133,7 +133,8 @@ class Optimizer(Hyperparameters, FrozenModel):
     Attributes:
         name: The algorithm: "sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam" or "adamw".
         learning_rate: A constant, a list of ``[first_update, rate]`` pairs, or a decay schedule from
-            `paramserver.config.spec.rates`.
+            `paramserver.config.spec.rates`. As in PyTorch, the default is 0.001 for "adam" and
+            "adamw", and 0.01 for "adagrad" and "rmsprop". For the others, it is 0.1.
         warmup: The number of updates over which the learning rate ramps up linearly.
         momentum: For "momentum" and "nesterov": a constant in [0, 1), or a list of ``[first_update,
             momentum]`` pairs.
@@ -163,6 +164,8 @@ class Optimizer(Hyperparameters, FrozenModel):
         Optimizer(name="momentum", learning_rate={"kind": "cosine", "start": 0.1, "steps": 1000})
         ```
     """
+
+    default_rates: ClassVar = {"adagrad": 0.01, "rmsprop": 0.01, "adam": 0.001, "adamw": 0.001}
 
     name: OptimizerName = "sgd"
     phases: Phases = ()

@@ -111,7 +111,7 @@ def test_momentum_schedule() -> None:
 
 
 def test_adagrad_resets_its_accumulator_periodically() -> None:
-    shard = FakeShard(0, Optimizer(name="adagrad", reset_every=3))
+    shard = FakeShard(0, Optimizer(name="adagrad", learning_rate=0.1, reset_every=3))
     weights = np.zeros(SIZE)
     squares = np.zeros(SIZE)
     for update in range(7):
