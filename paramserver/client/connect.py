@@ -18,7 +18,7 @@ from paramserver.client.deltas.stream import takes_deltas
 from paramserver.client.packing import pack, packed_fields, unpack
 from paramserver.client.publishing import VersionWriter, await_version
 from paramserver.client.results import PulledTable
-from paramserver.client.retry import retry_until
+from paramserver.client.retry import retry_until, wait_for_cluster
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.statistics import refuse_statistics
@@ -485,14 +485,15 @@ async def connect(
             its access role does not permit raise `PermissionDenied`.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
-        timeout: Seconds that a call may go without progress before it fails.
+        timeout: Seconds that a call may go without progress before it fails, and for which
+            connecting waits for a cluster that is still starting.
 
     Yields:
         The client. It is closed when the ``async with`` block ends.
 
     Raises:
         UserError: The address, secret file, credential file, certificates or timeout is invalid.
-        Unreachable: No peer responds at ``address``.
+        Unreachable: No peer has responded at ``address`` within the timeout.
         NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
         VersionMismatch: The cluster's release has another protocol than this client's.
@@ -528,24 +529,30 @@ async def connect(
         if address is None and settings.zookeeper.address is not None:
             discover = partial(_discover_peers, settings.model_copy(update={"timeout": timeout}))
     cluster = "local" if cluster is None else cluster
-    addresses = await discover() if discover is not None else _split_addresses(address)
-    secret: ClusterSecret | Path
-    if credential_file is not None:
-        secret = check_path("credential_file", credential_file)
-    elif secret_file is None and not certificates.enabled:
-        secret = read_default_secret(cluster, addresses)
-    else:
-        secret = Keyring(check_path("secret_file", secret_file)) if secret_file else b""
-    async with open_client(
-        Client,
-        addresses,
-        cluster=cluster,
-        secret=secret,
-        tls=certificates,
-        timeout=timeout,
-        discover=discover,
-    ) as client:
-        yield client
+
+    async def attempt() -> Client:
+        # A cluster that is starting has yet to register its peers, and to write its secret.
+        addresses = await discover() if discover is not None else _split_addresses(address)
+        secret: ClusterSecret | Path
+        if credential_file is not None:
+            secret = check_path("credential_file", credential_file)
+        elif secret_file is None and not certificates.enabled:
+            secret = read_default_secret(cluster, addresses)
+        else:
+            secret = Keyring(check_path("secret_file", secret_file)) if secret_file else b""
+        opening = open_client(
+            Client,
+            addresses,
+            cluster=cluster,
+            secret=secret,
+            tls=certificates,
+            timeout=timeout,
+            discover=discover,
+        )
+        return await stack.enter_async_context(opening)
+
+    async with contextlib.AsyncExitStack() as stack:
+        yield await wait_for_cluster(attempt, timeout)
 
 
 def _split_addresses(address: str | None) -> list[str]:
