@@ -116,6 +116,23 @@ groups:
           summary: A run has lost its driver.
           description: "`paramserver status` says whether the run ends or pauses."
 
+      - alert: ParamserverNoWorkers
+        expr: max by (job) (paramserver_health_problems{kind="no_workers"}) > 0
+        # The problem ends with its run, after cluster.recovery_timeout.
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: A run has lost all its workers.
+          description: "`paramserver status` says why they left."
+
+      - alert: ParamserverReplicasDiffer
+        expr: max by (job, peer) (paramserver_health_problems{kind="replicas_differ"}) > 0
+        for: 10m
+        labels: { severity: info }
+        annotations:
+          summary: Peer {{ $labels.peer }} has another cluster.replicas than the leader.
+          description: New tables get the value of whichever peer leads.
+
       - alert: ParamserverNoProgress
         expr: max by (job) (paramserver_health_problems{kind="no_progress"}) > 0
         for: 10m

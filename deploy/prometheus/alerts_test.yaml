@@ -76,6 +76,10 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="driver_gone", peer=""}'
         values: 0x19 1 0x19
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="no_workers", peer=""}'
+        values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="replicas_differ", peer="b"}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="no_progress", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
@@ -107,6 +111,22 @@ tests:
             exp_annotations:
               summary: "A run has lost its driver."
               description: "`paramserver status` says whether the run ends or pauses."
+      - { eval_time: 19m, alertname: ParamserverNoWorkers }
+      - eval_time: 21m
+        alertname: ParamserverNoWorkers
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A run has lost all its workers."
+              description: "`paramserver status` says why they left."
+      - { eval_time: 29m, alertname: ParamserverReplicasDiffer }
+      - eval_time: 30m
+        alertname: ParamserverReplicasDiffer
+        exp_alerts:
+          - exp_labels: { job: lab, peer: b, severity: info }
+            exp_annotations:
+              summary: "Peer b has another cluster.replicas than the leader."
+              description: "New tables get the value of whichever peer leads."
       - { eval_time: 29m, alertname: ParamserverNoProgress }
       - eval_time: 30m
         alertname: ParamserverNoProgress

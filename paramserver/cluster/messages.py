@@ -94,11 +94,13 @@ ProblemKind = Literal[
     "under_replicated",
     "peer_unreachable",
     "driver_gone",
+    "no_workers",
     "no_progress",
     "checkpoint_failed",
     "slow_link",
     "idle_gpu",
     "replay_mismatch",
+    "replicas_differ",
     "lone_host",
 ]
 
@@ -189,6 +191,7 @@ class PeerHealth(NamedTuple):
             each replica: it is a run's driver, or its ``cluster.replicas`` is not set.
         rows: Set by a shard that holds slices with sparse tables.
         link: Set by the peer that measures its host's link.
+        replicas: Its ``cluster.replicas``, if it may become the leader or its user has set the key.
     """
 
     unreachable: list[str]
@@ -197,6 +200,7 @@ class PeerHealth(NamedTuple):
     accepts_few_shards: bool = False
     rows: ShardRows | None = None
     link: LinkUsage | None = None
+    replicas: int | None = None
 
 
 class CoordinatorDocument(TypedDict):

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
         describe_tables,
     )
     from paramserver.monitor.status.host_check import is_allowed_host
+    from paramserver.monitor.status.request_meter import RequestMeter
     from paramserver.monitor.status.server import (
         StatusServer,
         StatusServerFactory,

@@ -284,6 +284,7 @@ class Peer:
             leader_address=self._leader_address,
         )
         self._link_meter = LinkMeter(self._network, self.pool, self.view, interfaces, clock)
+        has_replicas = "replicas" in config.cluster.model_fields_set
         self.health: HealthMonitor = HealthMonitor(
             me,
             self.view,
@@ -293,12 +294,14 @@ class Peer:
             self._link_meter.usage,
             clock,
             # A cluster with an embedded coordinator depends on one machine anyway.
-            accepts_few_shards=self._hosts_coordinator
-            and not (candidate and "replicas" in config.cluster.model_fields_set),
+            accepts_few_shards=self._hosts_coordinator and not (candidate and has_replicas),
+            replicas=config.cluster.replicas if self._candidate or has_replicas else None,
         )
         self.membership = MembershipLog(me.name, config.cluster.session_timeout, clock)
         counters = self._replicator.counters if self._replicator is not None else None
-        self._status = StatusBuilder(self, role, self._network.traffic, counters)
+        self._status = StatusBuilder(
+            self, role, self._network.traffic, self.requests.meter, counters
+        )
         self.requests.add(self._status.handlers)
         self.address = ""
         self.status_address = ""

@@ -23,6 +23,7 @@ from paramserver.cluster.messages import (
 )
 from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady, Unsupported
+from paramserver.monitor import RequestMeter
 from paramserver.peer.authorization import authorize
 from paramserver.rpc import (
     ConnectionPool,
@@ -57,6 +58,7 @@ class RequestRouter:
         leader: The leader service; None unless this peer is a running candidate.
         restorer: Restores durable tables; None unless this peer is a running candidate.
         handlers: The handler for each message type. Other components add theirs.
+        meter: Times the requests that have a handler.
     """
 
     me: PeerId
@@ -71,6 +73,7 @@ class RequestRouter:
     restorer: Restorer | None = None
 
     def __post_init__(self) -> None:
+        self.meter = RequestMeter()
         self.handlers: dict[type, Handler] = collect_handlers(self)
         self.add(dict.fromkeys((CreateTable, DropTable), self._change_tables))
 
@@ -92,6 +95,7 @@ class RequestRouter:
                 f"peer {self.me.name} (roles: {', '.join(self.roles) or 'none'}) does not serve "
                 f"{type(request.message).__name__}"
             )
+        self.meter.start(request)
         return handler(request)
 
     @handles(Probe)

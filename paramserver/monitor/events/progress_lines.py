@@ -89,11 +89,13 @@ def _status_line(run: RunDocument) -> str:
         "step": f"step {run['steps']:,}",
         "loss": "  ".join(metrics[:1]),
         "metrics": "  ".join(metrics[1:]),
-        "speed": f"{format_rate(run['samples_per_second'])}/s",
+        "speed": f"{format_rate(run['samples_per_second'])} examples/s",
         "stale": f"stale {run['staleness']['mean']:.1f}" if run["consistency"] != "bsp" else "",
         "workers": format_workers(run),
     }
-    for omitted in ("", "stale", "step", "metrics", "workers"):
+    # The number of workers is news only if some are spares.
+    early = "" if run["spares"] else "workers"
+    for omitted in ("", "stale", early, "metrics", "step", "workers"):
         fields.pop(omitted, None)
         line = "  ".join(filter(None, fields.values()))
         if len(line) <= LINE_WIDTH:

@@ -17,7 +17,7 @@ from paramserver.base import (
     join_first,
     pluralize,
 )
-from paramserver.cluster import Chain, LeaderView, Member, is_registered
+from paramserver.cluster import Chain, ClusterMap, LeaderView, Member, is_registered
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
     LinkUsage,
@@ -27,7 +27,10 @@ from paramserver.cluster.messages import (
     RunCheckpoint,
     ShardRows,
 )
+from paramserver.scheduler import RunDocument
 
+HARMLESS = ("replicas_differ", "lone_host")
+"""The kinds of problem that are worth knowing, but leave a cluster healthy."""
 MAX_PROBLEMS_PER_KIND = 8
 MAX_NAMES = 3
 """Number of tables or peers that a message names before it counts the rest."""
@@ -125,8 +128,18 @@ def condition_of(kind: ProblemKind) -> ProblemKind:
 
 
 def degrading(problems: Sequence[Problem]) -> list[Problem]:
-    """Return the problems that make a cluster degraded: all but a run's own choice of one host."""
-    return [problem for problem in problems if problem["kind"] != "lone_host"]
+    """Return the problems that make a cluster degraded."""
+    return [problem for problem in problems if problem["kind"] not in HARMLESS]
+
+
+def worker_problems(run: RunDocument, cluster_map: ClusterMap) -> list[Problem]:
+    """Return a problem if a run has lost all its workers, unless the leader has taken them away."""
+    entry = cluster_map.runs.get(run["run"])
+    is_under_way = run["phase"] not in ("initialize", "finished")
+    if run["workers"] or not run["evicted"] or not is_under_way or entry is None or entry.waits_for:
+        return []
+    text = f"run {run['run']} has no worker; it fails unless one joins in cluster.recovery_timeout"
+    return [Problem(kind="no_workers", message=text, peers=[])]
 
 
 def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
@@ -175,6 +188,7 @@ class _Assessment:
             self._memory,
             self._drivers,
             self._slow_link,
+            self._replicas,
         )
         return [finding for check in checks for finding in check()]
 
@@ -193,6 +207,16 @@ class _Assessment:
                 )
             text = f"its driver {spec.driver[0]} is gone; {fate}"
             yield _Finding("driver_gone", f"run {name}", text)
+
+    def _replicas(self) -> Iterator[_Finding]:
+        used = self._view.replicas
+        for name, report in sorted(self._evidence.reports.items()):
+            if report.replicas not in (None, used):
+                text = (
+                    f"cluster.replicas is {report.replicas}, but new tables get the {used} of the "
+                    f"leader, {self._evidence.leader}; give all peers the same value"
+                )
+                yield _Finding("replicas_differ", f"peer {name}", text, (name,))
 
     def _slow_link(self) -> Iterator[_Finding]:
         view = self._view

@@ -44,6 +44,7 @@ from paramserver.monitor.health.assessment import (
     HealthTracker,
     condition_of,
     merge_problems,
+    worker_problems,
 )
 from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
 from paramserver.scheduler import SchedulerHost, checkpoint_age
@@ -51,7 +52,7 @@ from paramserver.shard import SliceStore
 
 log = logging.getLogger(__name__)
 
-LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document", "no_progress")
+LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document", "no_workers", "no_progress")
 
 
 @dataclass(eq=False, repr=False)
@@ -67,6 +68,7 @@ class HealthMonitor:
         link: Returns the figures of this host's link, if this peer measures it.
         clock: Returns monotonic seconds.
         accepts_few_shards: See `PeerHealth`.
+        replicas: See `PeerHealth`.
 
     Attributes:
         sources: Functions that each return the current problems of one component of this peer.
@@ -81,6 +83,7 @@ class HealthMonitor:
     link: Callable[[], LinkUsage | None]
     clock: Clock
     accepts_few_shards: bool
+    replicas: int | None
 
     def __post_init__(self) -> None:
         self._coordinator: Coordinator | None = None
@@ -182,6 +185,7 @@ class HealthMonitor:
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
             problems += stall_problems(run["run"], run["stalls"])
+            problems += worker_problems(run, self.view.map)
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
             directory = run["checkpoint"]["directory"]
             error = run["checkpoint"]["error"]
@@ -202,6 +206,7 @@ class HealthMonitor:
             self.accepts_few_shards,
             self._own_rows(),
             self.link(),
+            self.replicas,
         )
         has_candidate = any(not member.driver for member in coordinator.members.current.values())
         expects_leader = has_candidate and coordinator.state == "connected"

@@ -17,6 +17,7 @@ from paramserver.cluster.messages import CoordinatorDocument, GetHealthReply, Pr
 from paramserver.monitor.events.membership import ClusterEvent
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows
+from paramserver.monitor.status.request_meter import RequestsDocument
 from paramserver.scheduler import RunDocument
 
 VERSION = 3
@@ -148,6 +149,11 @@ class PeerDocument(TypedDict):
     Attributes:
         uptime: The seconds since it started.
         sent: The "frames" and "bytes" that it has sent to other processes.
+        received: The "bytes" that it has received from them.
+        pulls: The requests for weights or rows that it has answered.
+        requests: The durations of the requests that it has answered, by their kind.
+        draining: True once it has been told to give up its slices and its work.
+        drained: True if it is draining, and holds no replica of a slice or a scheduler.
         replication: A shard's `paramserver.shard.replication.replicator.ReplicationCounters`.
     """
 
@@ -159,6 +165,11 @@ class PeerDocument(TypedDict):
     uptime: float
     pid: int
     sent: dict[str, int]
+    received: dict[str, int]
+    pulls: int
+    requests: dict[str, RequestsDocument]
+    draining: bool
+    drained: bool
     replication: dict[str, int]
 
 

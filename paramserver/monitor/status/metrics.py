@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, cast
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
+    HistogramMetricFamily,
     InfoMetricFamily,
     StateSetMetricFamily,
 )
@@ -26,6 +28,7 @@ from paramserver.monitor.status.document import (
     Status,
     TableDocument,
 )
+from paramserver.monitor.status.request_meter import BUCKETS
 from paramserver.scheduler import RunDocument, WorkerDocument, workers_in_use
 
 Samples = Mapping[tuple[str, str], float]
@@ -81,6 +84,16 @@ PEER: tuple[MetricSpec[PeerDocument], ...] = (
         "sent_frames_total", "Frames sent to other peers.", lambda peer: peer["sent"]["frames"]
     ),
     MetricSpec("sent_bytes_total", "Bytes of the frames sent.", lambda peer: peer["sent"]["bytes"]),
+    MetricSpec(
+        "received_bytes_total",
+        "Bytes of the frames received.",
+        lambda peer: peer["received"]["bytes"],
+    ),
+    MetricSpec(
+        "pulls_total", "Requests for weights or rows, including pushes that return them.", "pulls"
+    ),
+    MetricSpec("draining", "1 once this peer has been told to give up its slices.", "draining"),
+    MetricSpec("drained", "1 if it is draining and holds no replica, so it may stop.", "drained"),
 )
 REPLICATION: tuple[MetricSpec[dict[str, int]], ...] = (
     MetricSpec(
@@ -286,6 +299,7 @@ def _peer(status: Status) -> Iterator[Metric]:
     states = {state: health["state"] == state for state in ("ok", "degraded", "not ready")}
     yield StateSetMetricFamily("paramserver_ready_state", "Readiness of this peer.", states)
     yield from _families(PEER, [], [([], peer)])
+    yield _request_seconds(peer)
     yield from _families(REPLICATION, [], [([], peer["replication"])])
     yield from _families(CLUSTER + HEALTH, [], [([], status)])
     yield from _families(CHECKPOINTS, ["run"], _by_name(health["checkpoints"]))
@@ -299,6 +313,17 @@ def _peer(status: Status) -> Iterator[Metric]:
     yield from _families(LOCAL_ROWS, labels, own)
     if me in status["shard_memory"]:
         yield from _families(SHARD_MEMORY, [], [([], status["shard_memory"][me])])
+
+
+def _request_seconds(peer: PeerDocument) -> Metric:
+    family = HistogramMetricFamily(
+        "paramserver_request_seconds", "Time to answer a request, by `kind`.", labels=["kind"]
+    )
+    bounds = [*map(str, BUCKETS), "+Inf"]
+    for kind, requests in peer["requests"].items():
+        buckets = zip(bounds, accumulate(requests["buckets"]), strict=True)
+        family.add_metric([kind], [*buckets], requests["seconds"])
+    return family
 
 
 def _run(run: RunDocument) -> Iterator[Metric]:

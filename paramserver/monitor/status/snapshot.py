@@ -16,6 +16,7 @@ from paramserver.monitor.events.membership import MembershipLog
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.document import Status, TableDocument, describe_cluster
+from paramserver.monitor.status.request_meter import RequestMeter
 from paramserver.monitor.status.text import summarize
 from paramserver.rpc import Request, Response, Traffic, collect_handlers, handles
 from paramserver.shard import SliceStore
@@ -47,7 +48,8 @@ class StatusBuilder:
     Args:
         peer: The peer.
         role: Its worker role, which names the device; None if it is not a worker.
-        traffic: Counts the frames and bytes that the peer has sent to other processes.
+        traffic: Counts the frames and bytes that the peer exchanges with other processes.
+        meter: Times the requests that the peer serves.
         replication: The peer's replication counters; None if it is not a shard.
 
     Attributes:
@@ -59,6 +61,7 @@ class StatusBuilder:
     peer: StatusSource
     role: Role | None
     traffic: Traffic
+    meter: RequestMeter
     replication: ReplicationCounters | None
 
     def __post_init__(self) -> None:
@@ -108,6 +111,9 @@ class StatusBuilder:
         )
         for name, table in status["map"]["tables"].items():
             self._add_local_slices(name, table)
+        own = coordinator.members.own_info if coordinator is not None else None
+        draining = own is not None and own.leaving
+        holders = (member.id for chain in peer.view.map.chains for member in chain.members)
         status["peer"] = {
             "name": peer.me.name,
             "incarnation": peer.me.incarnation,
@@ -116,7 +122,12 @@ class StatusBuilder:
             "device": self.role.device if self.role is not None else None,
             "uptime": time.monotonic() - self._started,
             "pid": os.getpid(),
-            "sent": asdict(self.traffic),
+            "sent": {"frames": self.traffic.frames, "bytes": self.traffic.bytes},
+            "received": {"bytes": self.traffic.received},
+            "pulls": self.meter.pulls,
+            "requests": self.meter.describe(),
+            "draining": draining,
+            "drained": draining and peer.me not in holders,
             "replication": asdict(self.replication) if self.replication is not None else {},
         }
         if coordinator is None:

@@ -36,6 +36,7 @@ def format_status(status: Status) -> list[str]:
     ]
     problems = [f"  problem: {one['message']}" for one in degrading(status["health"]["problems"])]
     health = "degraded" if problems else "healthy"
+    notes = [one for one in status["health"]["problems"] if one["kind"] == "replicas_differ"]
     runs = [line for run in status["runs"] for line in _run_lines(run)] + _queue_lines(status)
     waiting = [
         f"a run is waiting to start: see {_page(m, multi_host)}" for m in members if m.driver
@@ -48,6 +49,7 @@ def format_status(status: Status) -> list[str]:
     return [
         f"cluster {status['cluster']}: {size}, {health}",
         *problems,
+        *(f"  note: {one['message']}" for one in notes),
         *format_columns(rows),
         *_zookeeper_lines(status),
         *_table_lines(tables),

@@ -17,11 +17,13 @@ const KIND_LABELS = {
   peer_unreachable: "Unreachable",
   lone_host: "Only one host in use",
   driver_gone: "Driver gone",
+  no_workers: "No workers",
   no_progress: "No progress",
   checkpoint_failed: "Checkpoint failed",
   slow_link: "Slow link",
   idle_gpu: "GPU not used",
   replay_mismatch: "Replay mismatch",
+  replicas_differ: "Replicas differ",
 };
 
 export function renderHealth(status) {

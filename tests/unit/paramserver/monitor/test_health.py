@@ -18,6 +18,7 @@ from paramserver.monitor.health.assessment import (
     MAX_PROBLEMS_PER_KIND,
     Evidence,
     HealthTracker,
+    degrading,
     merge_problems,
 )
 from paramserver.peer.peer import Peer
@@ -56,6 +57,15 @@ def test_coordinator_accepts_few_shards_unless_replicas_are_set(
     config = without_zookeeper(PeerOptions(set_=sets).load())
     assert Peer(config, new_identity("a"), b"").health.own.accepts_few_shards == accepts
     assert not Peer(config, new_identity("b"), b"", join="a:1").health.own.accepts_few_shards
+
+
+def test_a_peer_with_other_replicas_is_named_and_degrades_nothing() -> None:
+    view = replace(view_of(b="shard", c="shard", driver=""), replicas=2)
+    values = {"a": 2, "b": 3, "c": 2, "driver": None}
+    reports = {name: PeerHealth([], [], {}, replicas=value) for name, value in values.items()}
+    (message,) = messages(Evidence(view, "a", reports))
+    assert message.startswith("peer b: cluster.replicas is 3, but new tables get the 2 of")
+    assert degrading([Problem(kind="replicas_differ", message=message, peers=["b"])]) == []
 
 
 def test_slow_copy_failing_copy_and_blocked_copy_are_told_apart() -> None:

@@ -52,8 +52,8 @@ def test_long_epoch_prints_status_lines() -> None:
         stream(run)
     assert lines == [
         "training on 2 workers",
-        "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872/s  2 workers",
-        "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872/s  2 workers",
+        "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872 examples/s",
+        "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872 examples/s",
         "worker-1 was evicted",
         "evaluating",
     ]

@@ -104,6 +104,11 @@ def document(**other: Any) -> dict[str, Any]:
             "address": "",
             "uptime": 12.5,
             "sent": {"frames": 3, "bytes": 200},
+            "received": {"bytes": 300},
+            "pulls": 4,
+            "requests": {"Pull": {"seconds": 20.5, "buckets": [1, 2, *[0] * 10, 1]}},
+            "draining": True,
+            "drained": False,
             "replication": {"sent_bytes": 120, "replayed_updates": 5, "mismatched_updates": 1},
             "device": "pocl",
         },
@@ -148,6 +153,14 @@ def test_peer_and_cluster_metrics() -> None:
     assert values["paramserver_map_revision", ()] == 3
     info = labeled(cluster="local", name="peer-0", incarnation="7", address="", device="pocl")
     assert values["paramserver_peer_info", info] == 1
+
+
+def test_request_durations_are_a_cumulative_histogram() -> None:
+    values = samples(document())
+    for bound, count in (("2.5e-05", 1), ("0.0001", 3), ("10.0", 3), ("+Inf", 4)):
+        assert values["paramserver_request_seconds_bucket", labeled(kind="Pull", le=bound)] == count
+    assert values["paramserver_request_seconds_count", labeled(kind="Pull")] == 4
+    assert values["paramserver_request_seconds_sum", labeled(kind="Pull")] == 20.5
 
 
 @pytest.mark.parametrize("state", ["ok", "degraded", "not ready"])
