@@ -177,7 +177,7 @@ class Peer:
         self.view = MapView()
         self.maps = LocalMap(self.view)
         self.join = join
-        tunneled = is_tunneled(config.cluster.advertise or "")
+        tunneled = is_tunneled(config.cluster.advertise_host or "")
         if tunneled and shard:
             raise ConfigurationError(f"{me.name} is behind a tunnel, so it cannot be a shard")
         self._candidate = candidate and not tunneled
@@ -400,8 +400,9 @@ class Peer:
         stack.push_async_callback(self._listener.close, CLOSE_TIMEOUT)
         fingerprints = partial(send_fingerprints, secret=self._secret, listener=self._listener)
         self.requests.add({GetFingerprints: fingerprints})
-        port = bound.rpartition(":")[2]
-        self.address = bound if host == cluster.host else join_address(host, int(port))
+        port = cluster.advertise_port or int(bound.rpartition(":")[2])
+        is_as_bound = host == cluster.host and cluster.advertise_port is None
+        self.address = bound if is_as_bound else join_address(host, port)
         # An advertised address may point to a proxy, which a Unix socket would bypass.
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)

@@ -117,7 +117,7 @@ class RunPage:
         document: Status = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
         server = StatusServer(lambda: document, lambda: ("ok", "ok"))
         address = await server.start(
-            config.status.host, self._port, cluster.advertise, self._tokens
+            config.status.host, self._port, cluster.advertise_host, self._tokens
         )
         dismissed = asyncio.Event()
         loop = asyncio.get_running_loop()
