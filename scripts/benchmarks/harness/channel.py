@@ -28,6 +28,17 @@ class Workload(Protocol):
         """Time one round and return seconds per run."""
 
 
+class BlockingWorkload(Protocol):
+    """A `Workload` that must run outside of any event loop."""
+
+    @property
+    def prepare(self) -> Callable[..., Prepared]:
+        """Set up a case and warm up; receives `Case.params` as keyword arguments."""
+
+    def measure(self) -> dict[str, float]:
+        """Time one round and return seconds per run."""
+
+
 class ParentChannel:
     """JSON Lines channel to the parent over stdin and stdout. EOF on stdin exits this process."""
 
@@ -69,3 +80,13 @@ class ParentChannel:
                 self.send(**asdict(await workload.prepare(**request["prepare"])))
             else:
                 self.send(**await workload.measure())
+
+    def serve_blocking(self, description: str, workload: BlockingWorkload) -> None:
+        """Like `serve_requests`, but without an event loop."""
+        self.send(description=description)
+        while True:
+            request = self._requests.get()
+            if "prepare" in request:
+                self.send(**asdict(workload.prepare(**request["prepare"])))
+            else:
+                self.send(**workload.measure())

@@ -6,7 +6,6 @@ import secrets
 import socket
 import struct
 import time
-from functools import partial
 
 import numpy as np
 
@@ -22,20 +21,19 @@ from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.training.worker.table import WorkerTable
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
-from scripts.benchmarks.harness.processes import BenchProcess, Children
-from scripts.benchmarks.harness.records import ROOT
+from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite, in_turn
 from scripts.benchmarks.suites import publishing
 from scripts.benchmarks.suites.cluster import (
-    LEARNING_RATE,
     client_role,
     create,
     pull,
     secret_of,
     shard_role,
 )
+from scripts.benchmarks.suites.ps_lite import rows as ps_lite
 
 SIZES = {"1KiB": 1 << 10, "1MiB": 1 << 20, "4MiB": 4 << 20, "16MiB": 16 << 20, "64MiB": 64 << 20}
 TLS_TARGET = 0.85
@@ -44,12 +42,6 @@ MAX_TRANSFERS = 1000
 BYTES_PER_ROUND = 128 << 20
 QUICK_BYTES_PER_ROUND = 4 << 20
 """Bytes transferred per round; a round has at least two transfers."""
-PS_LITE_CASES = (
-    Case("ps-lite/1KiB", "µs", params={"kind": "push-pull", "size": 1 << 10}),
-    Case("ps-lite/48MB", "GB/s", 2 * 0.048, {"kind": "push-pull", "size": 48_000_000}),
-)
-MXNET = ROOT / ".venvs" / "mxnet"
-"""The environment into which ``scripts/bench`` installs MXNet."""
 
 HEADER = struct.Struct("<?Q")
 """Request header of the raw socket baseline: whether it is a pull, and the size in bytes."""
@@ -99,37 +91,6 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             await compare(reporter, "wire", transfers, ours, {"socket": other}, settings.rounds)
 
 
-async def run_ps_lite(settings: Settings, reporter: Reporter) -> None:
-    """Compare one shard with one server of MXNet, which tries one thread and one for each core."""
-    for case in filter(reporter.selects, PS_LITE_CASES):
-        if not (MXNET / ".installed").exists():
-            reporter.note(f"MXNet is not installed, so {case.name} is skipped; see scripts/bench")
-            continue
-        async with (
-            Children("wire", settings) as children,
-            Children("mxnet_baseline", settings) as mxnet,
-        ):
-            (shard,) = await children.start_shards(1, tcp=True)
-            ours = await children.start("ours", address=shard.address)
-            count = transfer_count(case.params["size"], quick=settings.quick)
-            workers = {
-                f"MXNet × {threads}": await _start_mxnet(mxnet, threads, count)
-                for threads in sorted({1, len(settings.cores)})
-            }
-            await compare(reporter, "wire", [case], ours, workers, settings.rounds)
-
-
-async def _start_mxnet(children: Children, threads: int, count: int) -> BenchProcess:
-    """Start a cluster of MXNet, and return its worker, which makes ``count`` transfers per round."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    python = MXNET / "bin" / "python"
-    start = partial(children.start, ours=False, python=python, port=port, threads=threads)
-    await start("scheduler")
-    await start("server")
-    return await start("worker", count=count, learning_rate=LEARNING_RATE)
-
-
 SUITE = Suite(
     "wire",
     "pushes and pulls between a worker and a shard, vs. a raw blocking socket",
@@ -137,10 +98,11 @@ SUITE = Suite(
         "received: BSP push until checked for NaN (of a closed step); applied: ASP push, SGD",
         "sequential transfers between two processes; ours use a Unix socket and shared memory",
         "tls: as between machines; both sides use TLS 1.3 over loopback TCP",
-        "ps-lite: a push with SGD and a pull over plain TCP, vs. MXNet's dist_async; GB/s of both",
+        "ps-lite: connect_sync's push_pull with SGD over plain TCP, vs. MXNet's dist_async",
+        "ps-lite: 1 KiB unless named; GB/s of both directions; ids: a pull and a push of rows of 16",
         "publish: 100 MB with two replicas, until four readers have it, vs. Redis (SET, WAIT, GET)",
     ),
-    in_turn(run, run_ps_lite, publishing.run),
+    in_turn(run, ps_lite.run, publishing.run),
 )
 
 
@@ -158,10 +120,7 @@ class Ours:
         self._tables: dict[tuple[bool, int], TableClient] = {}
 
     async def prepare(self, kind: str, size: int) -> Prepared:
-        """Create the table if necessary, and run one round to fault in its memory.
-
-        For "push-pull", the result is the mean weight after the first push.
-        """
+        """Create the table if necessary, and run one round to fault in its memory."""
         self._kind = kind
         self._size = size // 4
         bsp = kind == "received"
@@ -176,9 +135,8 @@ class Ours:
         self._gradient = aligned(self._size)
         self._gradient[:] = np.random.default_rng(1).random(self._size, np.float32)
         await self._transfer()
-        result = float(self._pulled.weights.mean()) if kind == "push-pull" else None
         await self.measure()
-        return Prepared(result)
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
         """Return the mean seconds per transfer."""
@@ -191,10 +149,10 @@ class Ours:
     async def _transfer(self) -> None:
         if self._kind == "received":
             await self._push_step()
-        if self._kind in ("applied", "push-pull"):
+        if self._kind == "applied":
             versions = self._pulled.versions.tolist()
             await self._table.push_checked(self._gradient, computed_from=versions)
-        if self._kind in ("pull", "push-pull"):
+        if self._kind == "pull":
             await pull(self._table, self._pulled)
 
     async def _push_step(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from scripts.benchmarks import cli
-from scripts.benchmarks.suites import wire
+from scripts.benchmarks.suites.ps_lite import rows as ps_lite
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -166,7 +166,7 @@ def test_lan_counts_the_traffic_of_a_ring_all_reduce() -> None:
 @pytest.mark.long
 def test_ps_lite_computes_the_same_update_or_is_skipped_by_name() -> None:
     result = bench("wire", "--quick", "--json", "--case=ps-lite/1KiB")
-    if (wire.MXNET / ".installed").exists():
+    if (ps_lite.MXNET / ".installed").exists():
         assert parse_rows(result)[0]["against"] == "MXNet"
     else:
         assert "MXNet is not installed, so ps-lite/1KiB is skipped" in result.stderr
