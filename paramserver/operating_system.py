@@ -43,6 +43,8 @@ NVIDIA_SMI = ("nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi")  # in WSL 2, it is no
 NVIDIA_SMI_TIMEOUT = 20.0
 INTEL_INTEGRATED_GPU = "0000:00:02.0"
 """The PCI address of the graphics in Intel's processors, which is too slow to get a worker."""
+SHARED_MEMORY_PATH = "/dev/shm"
+"""Where Linux, and so any container, keeps named shared memory."""
 DEVICE_CLASSES = Path("/sys/class")
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import LaunchJob
+from paramserver.operating_system import SHARED_MEMORY_PATH
 
 Manifest = dict[str, Any]
 
@@ -143,7 +144,7 @@ def _container(job: LaunchJob, peers: Sequence[str]) -> Manifest:
         "volumeMounts": [
             {"name": "bootstrap", "mountPath": SECRETS, "readOnly": True},
             {"name": "home", "mountPath": HOME},
-            {"name": SHARED_MEMORY, "mountPath": "/dev/shm"},
+            {"name": SHARED_MEMORY, "mountPath": SHARED_MEMORY_PATH},
         ],
     }
 
