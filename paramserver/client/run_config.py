@@ -62,7 +62,7 @@ def get_run_config(
     secret = read_secret(config, join) if join is not None else b""
     # Use another thread, because the calling thread may already be running an event loop.
     reading = read_run_config(config.cluster, join, secret, run)
-    return call_in_daemon_thread("read the run's configuration", run_loop, reading).result()
+    return call_in_daemon_thread("read the run's configuration", lambda: run_loop(reading)).result()
 
 
 def cluster_flags(

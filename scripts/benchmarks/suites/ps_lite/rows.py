@@ -104,8 +104,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             Children("ps_lite.mxnet_baseline", settings) as mxnet,
         ):
             first, *_ = await shards.start_shards(scenario.replicas, tcp=scenario.tcp)
-            options = {"python": Path(sys.executable), "address": first.address}
-            ours = await _start_clients(partial(clients.start, "client", **options), scenario)
+            start = partial(clients.start, python=Path(sys.executable), address=first.address)
+            ours = await _start_clients(partial(start, "client"), scenario)
             workers = {
                 f"MXNet × {threads}": await _start_mxnet(mxnet, scenario, threads)
                 for threads in sorted({1, max(len(settings.cores) // scenario.clients, 1)})
@@ -125,8 +125,9 @@ async def _start_mxnet(children: Children, scenario: Scenario, threads: int) -> 
     """Start a cluster of MXNet, and return its workers."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    cluster = {"port": port, "threads": threads, "workers": scenario.clients, "tcp": scenario.tcp}
-    start = partial(children.start, ours=False, python=MXNET / "bin" / "python", **cluster)
+    python = MXNET / "bin" / "python"
+    start = partial(children.start, ours=False, python=python, port=port, threads=threads)
+    start = partial(start, workers=scenario.clients, tcp=scenario.tcp)
     await start("scheduler")
     await start("server")
     return await _start_clients(partial(start, "worker"), scenario)
