@@ -15,6 +15,7 @@ import numpy as np
 from paramserver.base import MAX_MAP_LAG, PeerId, new_identity, to_scalar
 from paramserver.client.checkpoints import wait_until_loaded
 from paramserver.client.deltas.stream import takes_deltas
+from paramserver.client.forwarding import ForwardingDialer
 from paramserver.client.packing import pack, packed_fields, unpack
 from paramserver.client.publishing import VersionWriter, await_version
 from paramserver.client.results import PulledTable
@@ -620,11 +621,14 @@ async def open_client[AnyClient: Client](
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
     idle_timeout = idle_timeout_for(timeout)
+    network: TcpNetwork
     if isinstance(secret, Path):
-        pool = ConnectionPool(CredentialNetwork(identity, secret, tls, idle_timeout=idle_timeout))
+        network = CredentialNetwork(identity, secret, tls, idle_timeout=idle_timeout)
     else:
-        pool = ConnectionPool(TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout))
-    maps = RemoteMap(pool, addresses, discover)
+        network = TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout)
+    given = addresses if discover is None else ()
+    pool = ConnectionPool(ForwardingDialer(network, given, lambda: maps.view.map.members))
+    maps: RemoteMap = RemoteMap(pool, addresses, discover)
     try:
         await maps.refresh(timeout)
         yield client_class(cluster, pool, maps, me, timeout)

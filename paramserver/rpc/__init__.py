@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from paramserver.rpc.dial_monitor import DialMonitor
     from paramserver.rpc.inprocess import LoopbackChannel
     from paramserver.rpc.long_poll import DeferredResponse, LongPoll
-    from paramserver.rpc.network import Channel, Listener, Network, Traffic
+    from paramserver.rpc.network import Channel, Dialer, Listener, Network, Traffic
     from paramserver.rpc.pool import ConnectionPool
     from paramserver.rpc.receive_budget import ReceiveBudget, size_class
     from paramserver.rpc.requests import (
