@@ -8,8 +8,10 @@ does, using this package). Start reading at `connect`, and then read `table` and
     sync, thread      blocking versions of the client and of the handles, and their event loop
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
+    layout, selection find a table's arrays by name, and the elements that a call moves
     statistics        refuses running statistics among a table's trained weights
     routing, retry    send a request to the slices' primaries, and retry it after a failure
+    pulls             pulls the weights of slices
     pushes, window    send an SSP or ASP push, and limit those that a handle has in flight
     deltas/           the exchanges of a worker that trains with deltas, and their rules
     shadows           pulls compressed weights

@@ -24,7 +24,13 @@ from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.statistics import refuse_statistics
 from paramserver.client.table import TableClient
-from paramserver.client.values import check_path, concatenate, split_value, unflatten
+from paramserver.client.values import (
+    check_path,
+    concatenate,
+    named_tuples_in,
+    split_value,
+    unflatten,
+)
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
@@ -230,9 +236,11 @@ class Client:
                 # A run uses two bits, but a client's last delta may be large and is never corrected.
                 spec = parse_table_spec(name, fields | {"compression": Compression(codec="int4")})
             value = unflatten(spec, concatenate(name, arrays, spec))
-        return await self._create_or_roll_back(
+        table = await self._create_or_roll_back(
             name, spec, value, exist_ok=exist_ok, any_rate=not _has_rate(optimizer)
         )
+        table.named_tuples = named_tuples_in(initial)
+        return table
 
     async def create_sparse_table(
         self,

@@ -10,11 +10,11 @@ import contextlib
 import secrets
 from itertools import chain
 
-from paramserver.base import LONG_POLL_FRACTION, Floats, aligned
-from paramserver.client.packing import unpack
-from paramserver.client.results import PublishedVersion
+from paramserver.base import LONG_POLL_FRACTION, Floats
+from paramserver.client.results import PulledTable
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router, find_table
+from paramserver.client.selection import Selection
 from paramserver.client.versions import read_held_step
 from paramserver.errors import DeadlineExceeded, Fenced
 from paramserver.shard.messages import (
@@ -137,29 +137,34 @@ async def after_clean_restart(router: Router, seen: int) -> Router | None:
     return None
 
 
-async def read_version(router: Router, minimum: int, timeout: float) -> PublishedVersion | None:
+async def read_version(
+    router: Router, minimum: int, timeout: float, selection: Selection | None
+) -> tuple[int, Floats] | None:
     """Pull the newest version, as soon as its number is at least ``minimum``.
 
     Returns:
-        The version, or None if no such version was published within ``timeout`` seconds.
+        Its number, and all its words or the ``selection``. None if no such version was published within
+        ``timeout`` seconds.
     """
     if (number := await await_version(router, minimum, timeout)) is None:
         return None
     spec = router.entry.spec
     started = asyncio.get_running_loop().time()
-    weights = aligned(spec.size)
+    buffer = PulledTable(spec, selection)
+    slices = None if selection is None else selection.slices(spec.bounds)
 
     async def read(version: int) -> list[int]:
         async def send(call: GroupCall) -> list[int]:
-            message = PullVersion(router.table, call.group.refs, version)
-            reply = await call.request(message, into=[call.part(weights)])
+            span = call.group.start, call.group.stop
+            message = PullVersion(router.table, call.group.refs, version, buffer.ranges(*span))
+            reply = await call.request(message, into=[buffer.part(*span)])
             return [found.step for found in reply.versions]
 
-        return [*chain(*await router.send_to_all(send))]
+        return [*chain(*await router.send_to_all(send, slices=slices))]
 
     if {*await read(number)} != {number}:  # the writer is faster than this reader
         number = await read_held_step(router, read, number, started)
-    return PublishedVersion(number, unpack(spec, weights))
+    return number, buffer.weights
 
 
 async def await_version(router: Router, minimum: int, timeout: float) -> int | None:

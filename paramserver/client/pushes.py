@@ -14,6 +14,7 @@ from paramserver.base import Floats, PeerId
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall
 from paramserver.client.rows import RowPayload
+from paramserver.client.selection import Gradient
 from paramserver.client.shadows import ShadowClient
 from paramserver.client.window import PushWindow
 from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
@@ -39,11 +40,11 @@ class News:
         self, call: GroupCall, message: Push, body: Sequence[memoryview]
     ) -> PushReply:
         """Send a push that asks for weights, and store them if the reply has any."""
-        weights = self.buffer.weights
         if self.shadows is None:
-            reply = await call.request(message, body, into=[call.part(weights)])
+            into = self.buffer.part(call.group.start, call.group.stop)
+            reply = await call.request(message, body, into=[into])
         else:
-            reply = await self.shadows.push(call, message, body, weights)
+            reply = await self.shadows.push(call, message, body, self.buffer.weights)
         if reply.versions:
             self.buffer.record_versions(call.group.indices, reply.versions)
             self.missing.difference_update(call.group.indices)
@@ -64,7 +65,7 @@ class NumberedPush:
     me: PeerId
     window: PushWindow
     sequence: int
-    values: Floats | EncodedGradient
+    values: Floats | EncodedGradient | Gradient
     versions: Sequence[int]
     scale: float
     learning_rate: float | None
@@ -106,10 +107,16 @@ class NumberedPush:
                 self.refusals.pop(index, None)  # there may be room by now
         counts, buffers = self.rows.of(group) if self.rows is not None else ((), [])
         request = call.request if self.news is None else partial(self.news.request, call)
+        values = self.values
+        dense = (
+            values.body(group.start, group.stop)
+            if isinstance(values, Gradient)
+            else [call.part(values)]
+        )
         while True:
             message = self._message(call, tickets[whole[0]], counts)
             try:
-                reply = await request(message, [call.part(self.values), *buffers])
+                reply = await request(message, [*dense, *buffers])
                 break
             # Raising now would cancel the requests to other shards, and leave their outcome unknown.
             except ShardFull as error:
@@ -130,9 +137,26 @@ class NumberedPush:
         return reply
 
     def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push:
-        header = call.router.table, *self.me, self.sequence, self.window.acknowledged_below
-        slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
-        encoded = isinstance(self.values, EncodedGradient)
-        flags = encoded, self.sets_rows, self.is_delta, self.workers, self.length
-        fields = self.scale, slices, ticket, self.learning_rate, rows
-        return Push(*header, *fields, *flags, return_weights=self.news is not None)
+        group = call.group
+        values = self.values
+        news = self.news
+        selection = values.selection if isinstance(values, Gradient) else None
+        return Push(
+            call.router.table,
+            *self.me,
+            self.sequence,
+            self.window.acknowledged_below,
+            self.scale,
+            [PushedSlice(index, version, self.versions[index]) for index, version in group.refs],
+            ticket,
+            self.learning_rate,
+            rows,
+            isinstance(values, EncodedGradient),
+            self.sets_rows,
+            self.is_delta,
+            self.workers,
+            self.length,
+            return_weights=news is not None,
+            ranges=None if selection is None else selection.within(group.start, group.stop),
+            returned=None if news is None else news.buffer.ranges(group.start, group.stop),
+        )

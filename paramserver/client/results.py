@@ -10,28 +10,41 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import aligned
+from paramserver.client.selection import Selection
 from paramserver.config import TableSpec
-from paramserver.shard.messages import PushReply, SliceVersion
+from paramserver.shard.messages import PushReply, Ranges, SliceVersion
 
 
 class PulledTable:
     """A reusable buffer for pulling a table.
 
     Attributes:
-        weights: float32 [size].
+        selection: The elements to pull, or None for all.
+        weights: float32 [size], or the selected elements, packed.
         versions: The update count of each slice, int64 [slices].
         steps: The BSP step of each slice, int64 [slices].
         committed: All BSP steps below this one were committed on every slice when it was pulled.
         not_ready: If the last pull returned no weights, the reason that a shard gave.
     """
 
-    def __init__(self, spec: TableSpec) -> None:
+    def __init__(self, spec: TableSpec, selection: Selection | None = None) -> None:
         slices = spec.slices
-        self.weights = aligned(spec.size)
+        self.selection = selection
+        self.weights = aligned(spec.size if selection is None else selection.size)
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.committed = 0
         self.not_ready = ""
+
+    def ranges(self, start: int, stop: int) -> Ranges | None:
+        """Return what to ask of the slices that have the elements ``[start, stop)``."""
+        return None if self.selection is None else self.selection.within(start, stop)
+
+    def part(self, start: int, stop: int) -> memoryview:
+        """Return the bytes that receive the reply of those slices."""
+        if self.selection is None:
+            return self.weights[start:stop].data.cast("B")
+        return self.selection.part(self.weights, start, stop)
 
     def record_versions(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
         """Record the versions of slices whose weights have arrived."""

@@ -226,7 +226,14 @@ class SparseTableClient:
             raise ShardFull(error.text, ids=np.sort(ids_of(np.concatenate(keys)))) from None
 
     async def push_microbatch(
-        self, ids: object, gradients: object, *, step: int, microbatch: int, examples: int = 1
+        self,
+        ids: object,
+        gradients: object,
+        *,
+        step: int,
+        microbatch: int,
+        examples: int = 1,
+        learning_rate: float | None = None,
     ) -> PushResult:
         """Push the gradients of one microbatch of a BSP step, and wait until the step completes.
 
@@ -238,7 +245,9 @@ class SparseTableClient:
             gradients: [*ids.shape, dim], summed over ``examples`` examples.
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
-            examples: The number of examples in the microbatch.
+            examples: The number of examples in the microbatch. A worker that has run out of data lets
+                the step complete by passing 0, and no ids.
+            learning_rate: See `TableClient.push_microbatch`.
 
         Returns:
             The outcome, summed over slices.
@@ -252,7 +261,7 @@ class SparseTableClient:
         """
         rows = (self._gradients(ids, gradients),)
         return await self._table.push_microbatch_with_rows(
-            _NO_ELEMENTS, rows, step, microbatch, examples
+            _NO_ELEMENTS, rows, step, microbatch, examples, learning_rate
         )
 
     async def set(self, ids: object, weights: object) -> None:

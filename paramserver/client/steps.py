@@ -19,11 +19,20 @@ from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span, gather_or
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.client.rows import RowPayload
+from paramserver.client.selection import Selection
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
-from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
+from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError, UserError
 from paramserver.shard import EncodedGradient
-from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
+from paramserver.shard.messages import (
+    MAX_MISSING,
+    PushSums,
+    PushSumsReply,
+    SliceRef,
+    SliceVersion,
+    StepRate,
+    Subtree,
+)
 from paramserver.shard.replication.messages import PullBackup
 from paramserver_kernels.engine.magnitude import BOUND
 
@@ -141,7 +150,8 @@ class StepPush:
     A primary normally gets one request for all its adjacent slices. A ``remote`` push sends one for
     each slice or batch of small slices, in the order in which the forward pass needs them.
 
-    See `WorkerTable.push_sums` for the other arguments.
+    With a ``selection``, the only sum has those elements, packed. See `WorkerTable.push_sums` for the
+    other arguments.
     """
 
     def __init__(
@@ -157,7 +167,11 @@ class StepPush:
         learning_rate: float | None = None,
         rows_checked: bool = False,
         remote: Remote | None = None,
+        selection: Selection | None = None,
     ) -> None:
+        self._selection = selection
+        self._learning_rate = learning_rate
+        self._other_rate: StepRate | None = None
         self._router = router
         self._step = step
         self._remote = remote
@@ -210,6 +224,9 @@ class StepPush:
 
         If ``bounded`` is True, `DeadlineExceeded` is raised when the step is still open after the
         router's timeout. Otherwise the wait lasts for as long as the primaries keep responding.
+
+        Raises:
+            UserError: The step has closed, but with another learning rate than this push's.
         """
         self._bounded = bounded
         while True:
@@ -256,10 +273,34 @@ class StepPush:
             self._norm = global_norm(self._squares)
             await self._round()
             held += self._held
+        if self._other_rate is not None and any(one.examples for one in self._subtrees):
+            raise self._rate_error(self._other_rate)
         committed = min(self._committed)
         if self._into is not None:
             self._into.committed = committed
         return StepOutcome(committed, held, self.result.duplicate)
+
+    def _rate_error(self, applied: StepRate) -> UserError:
+        return UserError(
+            f"the workers disagree on the learning rate of step {self._step} of table "
+            f"{self._router.table!r}: it was applied with microbatch {applied.microbatch}'s "
+            f"learning_rate={applied.learning_rate}, and not with microbatch "
+            f"{self._subtrees[0].start}'s {self._learning_rate}; give all of them the same"
+        )
+
+    def _timeout_error(self, missing: Sequence[int]) -> DeadlineExceeded:
+        step = (
+            f"after {self._router.timeout:g} s, step {self._step} of table {self._router.table!r}"
+        )
+        again = f"push microbatch {self._subtrees[0].start} again to keep waiting"
+        if not missing:
+            return DeadlineExceeded(f"{step} has not completed on all replicas: {again}")
+        listed = ", ".join(map(str, missing)) + (", ..." if len(missing) == MAX_MISSING else "")
+        return DeadlineExceeded(
+            f"{step} is still missing microbatch{'es' if missing[1:] else ''} {listed}: if a worker "
+            f"has run out of data, it or another must push its microbatch with examples=0; {again}",
+            missing=[*missing],
+        )
 
     def _round(self) -> Awaitable[object]:
         """Send the request to every slice whose step is still open, and wait for the replies."""
@@ -340,12 +381,7 @@ class StepPush:
             if not self._bounded:
                 retry.restart()
             elif retry.deadline.remaining <= 0:
-                table = self._router.table
-                first = self._subtrees[0].start
-                raise DeadlineExceeded(
-                    f"step {self._step} of table {table!r} is still missing microbatches "
-                    f"after {self._router.timeout:g} s: push microbatch {first} again"
-                )
+                raise self._timeout_error(reply.missing)
             call.raise_if_moved()
         self._held = held
         if reply.committed <= self._step:
@@ -362,6 +398,7 @@ class StepPush:
         """Record that a group's slices have closed the step, and announce the weights that arrived."""
         self._open.difference_update(group.indices)
         self._committed.append(reply.committed)
+        self._other_rate = reply.rate or self._other_rate
         if self._into is None or not reply.versions:
             return
         self._into.record_versions(group.indices, reply.versions)
@@ -394,6 +431,10 @@ class StepPush:
             remaining = call.retry.remaining
             timeout = min(timeout, remaining + wait)
             wait = min(wait, remaining)
+        if subtrees and self._selection is not None:
+            create = partial(
+                create, ranges=self._selection.within(call.group.start, call.group.stop)
+            )
         message = create(
             subtrees, wait=wait, return_weights=bool(into), staged=staged, handed=handed
         )
@@ -414,6 +455,10 @@ class StepPush:
     def _portions(self, call: GroupCall) -> list[tuple[list[Subtree], list[memoryview]]]:
         """Return the subtrees and the body of each request for a group; see `MAX_SUMS_BYTES`."""
         subtrees = [*self._subtrees]
+        if self._selection is not None:
+            (packed,) = self._values
+            assert not isinstance(packed, EncodedGradient)
+            return [(subtrees, [self._selection.part(packed, call.group.start, call.group.stop)])]
         dense = [*map(call.part, self._values)]
         rows = []
         row_bytes = 0

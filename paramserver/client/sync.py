@@ -1,14 +1,15 @@
 """The blocking client, for code without an event loop: scripts, notebooks, PyTorch training loops.
 
-The asynchronous client runs on an event loop in a background thread, and each call blocks until it
-has a result. It therefore also works inside a running event loop, such as a notebook's.
+Each call runs the asynchronous client's event loop until it has a result, and a background thread runs
+it between calls; see `paramserver.client.thread`. The client also works inside a running event loop,
+such as a notebook's.
 """
 
 from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, NoReturn, Self
@@ -22,7 +23,7 @@ from paramserver.client.results import PublishedVersion, PushResult
 from paramserver.client.sparse import DEFAULT_BATCH_SIZE, SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.thread import GRACE_PERIOD, ClientThread
-from paramserver.client.values import as_array, assemble, split_value
+from paramserver.client.values import as_array, assemble, named_tuples_in, split_value
 from paramserver.cluster import ClusterMap
 from paramserver.config import (
     DEFAULT_ROW_SLICES,
@@ -120,23 +121,27 @@ class SyncTable(_SyncHandle[TableClient]):
         """The multiplier for the learning rate of a worker's Adam; see `TableClient.rate_factor`."""
         return self._table.rate_factor
 
-    def pull(self, *, step: int | None = None) -> Any:
+    def pull(self, names: str | Iterable[str] | None = None, *, step: int | None = None) -> Any:
         """Pull the current weights, or those of a BSP step. In BSP, all weights are of one step.
 
         Args:
+            names: If given, only these arrays are transferred. A name is a path, such as ``"bias"`` or
+                ``"layers[0].weight"``. That of a dict, list or tuple stands for all that it has.
             step: In BSP, return exactly the weights from which this step starts, and block until all
                 earlier steps are complete; see `TableClient.pull`.
 
         Returns:
-            New float32 arrays, with the structure and shapes that the table was created with.
+            New float32 arrays, with the structure and shapes that the table was created with, or a dict
+            with an item for each of the ``names``.
 
         Raises:
+            UserError: The table has nothing of such a name.
             DeadlineExceeded: A shard did not respond, had no weights, or did not reach ``step`` in
                 time.
             StepGone: The shards no longer have the weights of ``step``.
             UnknownTable: The table was dropped.
         """
-        return self._client.call(self._table.pull(step=step))
+        return self._client.call(self._table.pull(names, step=step))
 
     def publish(self, weights: object) -> int:
         """Set all weights of a versioned table, as one new version, and return its number.
@@ -165,7 +170,8 @@ class SyncTable(_SyncHandle[TableClient]):
         """Send a gradient, and block until the optimizer has applied it on every shard.
 
         Args:
-            gradient: Arrays with the table's structure and shapes; cast to float32.
+            gradient: Arrays with the table's structure and shapes; cast to float32. A dict may lack
+                items, and any item may be None. Those weights and their optimizer state do not change.
             scale: A multiplier applied to the gradient before the optimizer step.
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
 
@@ -178,21 +184,26 @@ class SyncTable(_SyncHandle[TableClient]):
             NonFinite: The gradient or the update contains NaN or infinity.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
-        on_host = _to_host(self.name, gradient)
+        on_host = _gather(self._table, gradient)
         return self._client.call(
             self._table.push(on_host, scale=scale, learning_rate=learning_rate)
         )
 
     def push_pull(
-        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
+        self,
+        gradient: object,
+        names: str | Iterable[str] | None = None,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
     ) -> Any:
         """Send a gradient, and return the new weights, in one round trip.
 
         See `TableClient.push_pull` for the guarantees and errors.
         """
-        on_host = _to_host(self.name, gradient)
+        on_host = _gather(self._table, gradient)
         return self._client.call(
-            self._table.push_pull(on_host, scale=scale, learning_rate=learning_rate)
+            self._table.push_pull(on_host, names, scale=scale, learning_rate=learning_rate)
         )
 
     def stream_deltas(
@@ -204,36 +215,50 @@ class SyncTable(_SyncHandle[TableClient]):
 
     def push_delta(self, delta: object, *, compress: bool = True) -> PushResult:
         """Add the change that your own optimizer has made; see `TableClient.push_delta`."""
-        on_host = _to_host(self.name, delta)
+        on_host = _gather(self._table, delta)
         return self._client.call(self._table.push_delta(on_host, compress=compress))
 
     def push_microbatch(
-        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
+        self,
+        gradient: object,
+        *,
+        step: int,
+        microbatch: int,
+        examples: int = 1,
+        learning_rate: float | None = None,
     ) -> PushResult:
         """Push the gradient of one microbatch of a BSP step, and block until the step completes.
 
         Args:
             gradient: The gradient summed over ``examples`` examples, with the table's structure and
-                shapes.
+                shapes. It may leave arrays out, as in `push`.
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
             examples: The number of examples in the microbatch. The optimizer applies the sum of all
-                the step's gradients, divided by their total number of examples.
+                the step's gradients, divided by their total number of examples. A worker that has run
+                out of data lets the step complete by passing 0, and None as the gradient.
+            learning_rate: If given, it replaces the optimizer's scheduled rate for this step. All
+                microbatches that have examples must pass the same. The step uses the first one's.
 
         Returns:
             The outcome, summed over slices. If the step was complete or had this microbatch already,
             ``applied`` is False.
 
         Raises:
-            UserError: The gradient does not match the table's shapes.
+            UserError: The gradient does not match the table's shapes; or the step is complete, but has
+                used another ``learning_rate``.
             NonFinite: The gradient contains NaN or infinity.
-            DeadlineExceeded: Other microbatches are still missing. Push this one again; duplicates
-                are ignored.
+            DeadlineExceeded: The microbatches that the message names are still missing. Push this one
+                again; duplicates are ignored.
         """
-        on_host = _to_host(self.name, gradient)
+        on_host = _gather(self._table, gradient)
         return self._client.call(
             self._table.push_microbatch(
-                on_host, step=step, microbatch=microbatch, examples=examples
+                on_host,
+                step=step,
+                microbatch=microbatch,
+                examples=examples,
+                learning_rate=learning_rate,
             )
         )
 
@@ -289,13 +314,24 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
         )
 
     def push_microbatch(
-        self, ids: object, gradients: object, *, step: int, microbatch: int, examples: int = 1
+        self,
+        ids: object,
+        gradients: object,
+        *,
+        step: int,
+        microbatch: int,
+        examples: int = 1,
+        learning_rate: float | None = None,
     ) -> PushResult:
         """Push one microbatch of a BSP step; see `SparseTableClient.push_microbatch`."""
         on_host = as_ids(self.name, ids), as_array(self.name, "", gradients)
         return self._client.call(
             self._table.push_microbatch(
-                *on_host, step=step, microbatch=microbatch, examples=examples
+                *on_host,
+                step=step,
+                microbatch=microbatch,
+                examples=examples,
+                learning_rate=learning_rate,
             )
         )
 
@@ -371,7 +407,7 @@ class SyncClient:
         self._thread.close()
 
     def call[T](self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine of the asynchronous client in the background thread; return its result."""
+        """Run a coroutine of the asynchronous client on its event loop, and return its result."""
         return self._thread.call(work, self._timeout + GRACE_PERIOD)
 
     def tables(self) -> dict[str, int]:
@@ -499,7 +535,15 @@ def _to_host(table: str, value: object, *, exact: bool = False) -> object:
     """
     if type(value) is np.ndarray:
         return value
-    return assemble(*split_value(table, value, exact=exact))
+    shapes, arrays = split_value(table, value, exact=exact)
+    return assemble(shapes, arrays, named_tuples_in(value))
+
+
+def _gather(table: TableClient, gradient: object) -> object:
+    """Like `_to_host`, but for a gradient, whose structure the table's handle knows already."""
+    if type(gradient) is np.ndarray or gradient is None:
+        return gradient
+    return table._layout.gather(gradient)
 
 
 def connect_sync(
@@ -532,14 +576,15 @@ def connect_sync(
             its access role does not permit raise `PermissionDenied`.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
-        timeout: Seconds that a call may go without progress before it fails.
+        timeout: Seconds that a call may go without progress before it fails, and for which connecting
+            waits for a cluster that is still starting.
 
     Returns:
         The client. Use it as a context manager, or call `SyncClient.close`.
 
     Raises:
         UserError: The address, secret file, credential file, certificates or timeout is invalid.
-        Unreachable: No peer responds at ``address``.
+        Unreachable: No peer has responded at ``address`` within the timeout.
         NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
         VersionMismatch: The cluster's release has another protocol than this client's.

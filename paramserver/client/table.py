@@ -9,24 +9,27 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import cached_property, partial
 from typing import Any
 
-from paramserver.base import Floats, PeerId, Span
+from paramserver.base import Floats, PeerId, Span, aligned, call_in_thread
 from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.deltas.drift import Distances, DriftControl
 from paramserver.client.deltas.stream import DEFAULT_MAX_STEPS, DeltaStream, takes_deltas
+from paramserver.client.layout import Layout, Wanted
 from paramserver.client.packing import pack
 from paramserver.client.publishing import VersionWriter, after_clean_restart, read_version
+from paramserver.client.pulls import pull_into, pull_slices
 from paramserver.client.pushes import News, NumberedPush
 from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
-from paramserver.client.routing import GroupCall, Router
+from paramserver.client.routing import Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
+from paramserver.client.selection import Gradient, Selection
 from paramserver.client.shadows import ShadowClient
 from paramserver.client.steps import PartialSum, StepPush
-from paramserver.client.values import check_integer, check_number, flatten, unflatten
+from paramserver.client.values import NamedTuples, check_integer, check_number, flatten
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
 from paramserver.client.window import PushWindow
@@ -40,11 +43,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
-from paramserver.shard.messages import (
-    Initialize,
-    Pull,
-    PullReply,
-)
+from paramserver.shard.messages import Initialize
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.magnitude import euclidean_norm
 
@@ -60,7 +59,7 @@ class TableClient:
 
     Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
     structure and shapes of the value that the table was created with: an array, or nested dicts,
-    lists and tuples of arrays.
+    lists and tuples of arrays. A push may leave arrays out, and a pull may name those that it wants.
 
     On a cluster with ``cluster.storage``, a table that loses all replicas of a slice goes back to its
     last `checkpoint`. All calls of its handles then raise `RolledBack`: open the table again. The
@@ -84,6 +83,7 @@ class TableClient:
         self.me = me
         self._host = host
         self.shadows: ShadowClient | None = None
+        self.named_tuples: NamedTuples = {}  # `Client.create_table` sets them
         self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
@@ -136,6 +136,10 @@ class TableClient:
     def _spec(self) -> TableSpec:
         return self._versioned_spec or self.router.entry.spec
 
+    @cached_property
+    def _layout(self) -> Layout:
+        return Layout(self.name, self._spec, self.named_tuples)
+
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
         """Open a workspace of table-sized vectors on the shards, for implementing a custom solver.
@@ -166,7 +170,9 @@ class TableClient:
 
     # Pulls
 
-    async def pull(self, *, step: int | None = None) -> Any:
+    async def pull(
+        self, names: str | Iterable[str] | None = None, *, step: int | None = None
+    ) -> Any:
         """Pull the current weights, or those of a BSP step.
 
         In BSP, all weights are those of one step, which `step` then names. Otherwise each slice is one
@@ -174,57 +180,64 @@ class TableClient:
         returns the weights of `pull_version`.
 
         Args:
+            names: If given, only these arrays are transferred. A name is a path, such as ``"bias"`` or
+                ``"layers[0].weight"``. That of a dict, list or tuple stands for all that it has.
             step: In BSP, return exactly the weights from which this step starts, and wait until all
                 earlier steps are complete. The shards keep them until the step has completed, and
                 perhaps until the next one has.
 
         Returns:
-            The weights, with the structure and shapes that the table was created with. The arrays are
-            float32 views of one newly allocated flat array.
+            The weights, with the structure and shapes that the table was created with, or a dict with
+            an item for each of the ``names``. The arrays are float32 views of one new flat array.
 
         Raises:
+            UserError: The table has nothing of such a name.
             DeadlineExceeded: A primary did not respond, had no weights or no read lease, or did not
                 reach ``step`` within the timeout.
             StepGone: The shards no longer have the weights of ``step``.
             UnknownTable: The table was dropped.
         """
-        spec = self._spec
-        if spec.is_versioned:
+        layout = self._layout
+        wanted = layout.find(names)
+        if self._versioned_spec is not None:
             if step is not None:
                 raise UserError(f"table {self.name!r} has no steps: call wait_for_version()")
-            self._step, weights = await self.pull_version()
+            self._step, weights = await self._pull_version(wanted)
             return weights
-        buffer = PulledTable(spec)
-        if step is not None:
-            step = check_integer(step)
-        await read_one_step(self.router, partial(self._read, buffer), step)
-        return self._finish_pull(spec, buffer)
-
-    def _finish_pull(self, spec: TableSpec, buffer: PulledTable) -> Any:
-        """Remember the versions in a filled ``buffer``, and return its weights in their structure."""
-        self._pulled = buffer.versions.tolist()
-        self._step = min(buffer.steps.tolist())
-        if self._delta_bases:
-            self.drift_control.norm = euclidean_norm(buffer.weights[: spec.size - spec.state])
-        return unflatten(spec, buffer.weights)
-
-    async def _read(
-        self, buffer: PulledTable, step: int | None, slices: Sequence[int] | None = None
-    ) -> list[int]:
-        """Pull ``slices``, or every slice, once; return the step of each. It raises like `pull`."""
-        timeout = self.router.timeout
-        try:
-            ready = await self.pull_into(buffer, step=step, timeout=timeout, slices=slices)
-        except DeadlineExceeded as error:
-            # The shard's long poll may outlast our timeout, so it may just not be ready.
-            guess = f"has not reached step {step}" if step else "waits for weights or a read lease"
-            raise DeadlineExceeded(f"{error}; or table {self.name!r} {guess}") from error
-        if not ready:
-            raise DeadlineExceeded(
-                f"after {self.router.timeout:g} s table {self.name!r} {buffer.not_ready}"
+        buffer = PulledTable(layout.spec, wanted and wanted.selection)
+        slices = wanted and wanted.selection.slices(layout.spec.bounds)
+        if step is None and layout.spec.consistency != "bsp":
+            await pull_slices(self.router, buffer, slices, None)
+        else:
+            step = None if step is None else check_integer(step)
+            await read_one_step(
+                self.router, partial(pull_slices, self.router, buffer, slices), step
             )
-        steps: list[int] = buffer.steps.tolist()
-        return steps
+        return self._finish_pull(buffer, wanted, slices)
+
+    def _finish_pull(
+        self, buffer: PulledTable, wanted: Wanted | None, slices: Sequence[int] | None
+    ) -> Any:
+        """Remember the versions of the pulled ``slices``, and return the weights in their structure."""
+        spec = self._layout.spec
+        versions: list[int] = buffer.versions.tolist()
+        if slices is None:
+            self._pulled = versions
+            self._step = min(buffer.steps.tolist())
+        else:
+            self._record_some(
+                {index: versions[index] for index in slices}, int(buffer.steps[slices].min())
+            )
+        if self._delta_bases and wanted is None:
+            self.drift_control.norm = euclidean_norm(buffer.weights[: spec.size - spec.state])
+        return self._layout.unflatten(buffer.weights, wanted)
+
+    def _record_some(self, versions: dict[int, int], step: int) -> None:
+        """Remember the ``versions`` of some slices, by index, and the step that they were read at."""
+        # Every push updates every slice, so the slices that were not read are at about the same count.
+        oldest = min(versions.values())
+        self._pulled = [versions.get(index, oldest) for index in range(self.router.entry.slices)]
+        self._step = step
 
     async def pull_into(
         self,
@@ -236,62 +249,17 @@ class TableClient:
         approximate: bool = False,
         slices: Sequence[int] | None = None,
     ) -> bool:
-        """Pull the weights into an existing buffer.
+        """Pull the weights into an existing buffer; see `paramserver.client.pulls.pull_into`.
 
-        Args:
-            buffer: Receives the weights and their versions.
-            step: In BSP, wait until this step has started. A slice may already be past it; check
-                ``buffer.steps``.
-            timeout: Seconds to wait for the weights to be ready.
-            uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
-                then undo it; see ``buffer.committed``.
-            approximate: True to let a training loop pull a compressed approximation of the weights, if
-                the table has compression; see `paramserver.shard.compression.shadows`.
-            slices: If given, only these slices are pulled.
-
-        Returns:
-            False if the weights were not ready within ``timeout``.
-
-        Raises:
-            RequestFailed: A primary did not respond.
+        ``approximate`` lets a training loop pull a compressed approximation of the weights, if the
+        table has compression.
         """
         if self._versioned_spec is not None:
             raise UserError(f"table {self.name!r} is versioned: call pull_version()")
-        deadline = Deadline(timeout)
-        pending = set(range(self.router.entry.slices) if slices is None else slices)
-        buffer.not_ready = ""
-        committed: list[int] = []
-
-        async def send(call: GroupCall) -> None:
-            message = Pull(self.name, call.group.refs, step, uncommitted)
-            reply = await self._request_weights(call, message, buffer.weights, approximate)
-            if reply.ready:
-                buffer.record_versions(call.group.indices, reply.versions)
-                pending.difference_update(call.group.indices)
-                committed.append(reply.committed)
-            else:
-                buffer.not_ready = reply.reason
-
-        while pending:
-            if deadline.remaining <= 0:
-                return False
-            try:
-                await self.router.send_to_all(send, deadline, slices=pending)
-            except DeadlineExceeded:
-                if not buffer.not_ready:
-                    raise
-                return False  # the deadline cut off a long poll at a shard that is not ready
-            deadline.frozen = True  # or other traffic would extend the polling forever
-        buffer.committed = min(committed)
-        return True
-
-    def _request_weights(
-        self, call: GroupCall, message: Pull, out: Floats, approximate: bool
-    ) -> Awaitable[PullReply]:
-        """Pull the weights of a group of slices into their range of ``out``, float32 [size]."""
-        if approximate and self.shadows is not None:
-            return self.shadows.pull(call, message, out)
-        return call.request(message, into=[call.part(out)])
+        shadows = self.shadows if approximate else None
+        return await pull_into(
+            self.router, buffer, slices, step, timeout, uncommitted=uncommitted, shadows=shadows
+        )
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Let ``runner`` decode approximate pulls from now on, if the table has compression."""
@@ -313,12 +281,9 @@ class TableClient:
         `paramserver.client.rows.pull_rows` describes the arguments.
         """
         pulled = await pull_rows(self.router, keys, step=step, zeros=zeros, in_step=in_step)
-        # Every push updates every slice, so the slices that were not read are at about the same count.
         read = pulled.versions
-        self._pulled = [min([version.n for version in read.values()])] * self.router.entry.slices
-        for index, version in read.items():
-            self._pulled[index] = version.n
-        self._step = min([version.step for version in read.values()])
+        counts = {index: version.n for index, version in read.items()}
+        self._record_some(counts, min([version.step for version in read.values()]))
         return pulled
 
     # Versions
@@ -346,14 +311,19 @@ class TableClient:
                         raise
                     self.router = restored
 
-    async def _read_version(self, minimum: int, timeout: float) -> PublishedVersion | None:
+    async def _read_version(
+        self, minimum: int, timeout: float, wanted: Wanted | None = None
+    ) -> PublishedVersion | None:
         deadline = Deadline(timeout)
+        selection = wanted and wanted.selection
         version = await self._across_restarts(
-            lambda router: read_version(router, minimum, deadline.remaining)
+            lambda router: read_version(router, minimum, deadline.remaining, selection)
         )
-        if version is not None:
-            self._seen = max(self._seen, version.number)
-        return version
+        if version is None:
+            return None
+        number, words = version
+        self._seen = max(self._seen, number)
+        return PublishedVersion(number, self._layout.unflatten(words, wanted))
 
     def _require_versioned(self) -> None:
         if not self._spec.is_versioned:
@@ -398,7 +368,10 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         self._require_versioned()
-        version = await self._read_version(0, self.router.timeout)
+        return await self._pull_version(None)
+
+    async def _pull_version(self, wanted: Wanted | None) -> PublishedVersion:
+        version = await self._read_version(0, self.router.timeout, wanted)
         if version is None:
             raise DeadlineExceeded(
                 f"after {self.router.timeout:g} s table {self.name!r} has no weights yet: if its "
@@ -462,7 +435,8 @@ class TableClient:
 
         Args:
             gradient: Arrays with the table's structure and shapes; cast to float32. Must not be
-                modified until the call returns.
+                modified until the call returns. A dict may lack items, and any item may be None. Those
+                weights and their optimizer state stay as they are, as in PyTorch.
             scale: A multiplier applied to the gradient before the optimizer step.
             learning_rate: If given, it replaces the optimizer's scheduled rate for this update.
 
@@ -477,27 +451,36 @@ class TableClient:
                 none of the update.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
-        values = flatten(self.name, gradient, self._spec)
+        values = self._layout.gather(gradient)
         return await self.push_checked(values, scale=scale, learning_rate=learning_rate)
 
     async def push_pull(
-        self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
+        self,
+        gradient: object,
+        names: str | Iterable[str] | None = None,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
     ) -> Any:
         """Send a gradient like `push`, and return the new weights like `pull`, in one round trip.
 
-        The weights include this gradient, and every push that was acknowledged before the call.
+        The weights include this gradient, and every push that was acknowledged before the call. With
+        ``names``, only those arrays are returned, whichever the gradient has.
 
         Raises:
-            UserError, NonFinite: See `push`.
+            UserError, NonFinite: See `push` and `pull`.
             RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
-        spec = self._spec
-        values = flatten(self.name, gradient, spec)
-        news = News(PulledTable(spec), None, set(range(spec.slices)))
+        layout = self._layout
+        values = layout.gather(gradient)
+        wanted = layout.find(names)
+        buffer = PulledTable(layout.spec, wanted and wanted.selection)
+        slices = wanted and wanted.selection.slices(layout.spec.bounds)
+        news = News(buffer, None, set(slices or range(len(buffer.versions))))
         await self.push_checked(values, scale=scale, learning_rate=learning_rate, news=news)
         if news.missing:  # a slice that had the push already cannot prove that it is up to date
-            await self._read(news.buffer, None, [*news.missing])
-        return self._finish_pull(spec, news.buffer)
+            await pull_slices(self.router, buffer, [*news.missing], None)
+        return self._finish_pull(buffer, wanted, slices)
 
     def stream_deltas(
         self, weights: object, *, max_steps: int = DEFAULT_MAX_STEPS, compress: bool = True
@@ -571,11 +554,11 @@ class TableClient:
         self._require_deltas()
         if self._pulled is None:
             raise UserError(f"pull table {self.name!r} with this handle before pushing a delta")
-        values = flatten(self.name, delta, self._spec)
+        values = self._layout.flatten(delta)
         body: Floats | EncodedGradient = values
         if compress and self._spec.compression is not None and self.has_remote_replica:
             async with self._encoding:
-                body = await asyncio.to_thread(self._delta_feedback.encode, values)
+                body = await call_in_thread(self._delta_feedback.encode, values)
         result = await self.push_checked(body, scale=-1.0, learning_rate=1.0, is_delta=True)
         if (norm := self.drift_control.norm) is not None:
             # The call knows neither the news nor the steps. A delta's own length bounds its drift.
@@ -608,7 +591,7 @@ class TableClient:
 
     async def push_checked(
         self,
-        values: Floats | EncodedGradient,
+        values: Floats | EncodedGradient | Gradient,
         *,
         scale: float = 1.0,
         learning_rate: float | None = None,
@@ -627,8 +610,8 @@ class TableClient:
         This is the internal form of `push`, which the workers of a run also use.
 
         Args:
-            values: The finite gradient, either as float32 [size] or compressed with the table's
-                codec.
+            values: The finite gradient, as float32 [size], compressed with the table's codec, or
+                as the user's arrays.
             scale: See `push`.
             learning_rate: See `push`.
             rows: The finite gradients of the sparse tables, if the table has any.
@@ -686,7 +669,13 @@ class TableClient:
         return push.result
 
     async def push_microbatch(
-        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
+        self,
+        gradient: object,
+        *,
+        step: int,
+        microbatch: int,
+        examples: int = 1,
+        learning_rate: float | None = None,
     ) -> PushResult:
         """Push the gradient of one microbatch of a BSP step, and wait until the step completes.
 
@@ -695,27 +684,39 @@ class TableClient:
 
         Args:
             gradient: The gradient summed over ``examples`` examples, with the table's structure and
-                shapes. Must not be modified until the step completes.
+                shapes. Must not be modified until the step completes. It may leave arrays out, as in
+                `push`. The step leaves those as they are that none of its microbatches has.
             step: The step, counted from 0.
             microbatch: The index of the microbatch within the step, counted from 0.
-            examples: The number of examples in the microbatch.
+            examples: The number of examples in the microbatch. A worker that has run out of data lets
+                the step complete by passing 0, and None as the gradient.
+            learning_rate: If given, it replaces the optimizer's scheduled rate for this step. All
+                microbatches that have examples must pass the same. The step uses the first one's.
 
         Returns:
             The outcome, summed over slices. If the step was complete or had this microbatch already,
             ``applied`` is False. A warning is then logged too, unless the call repeats the last one.
 
         Raises:
-            UserError: The gradient does not match the table's shapes, or a number is out of range.
-                Nothing was sent.
+            UserError: The gradient does not match the table's shapes, or a number is out of range, and
+                nothing was sent; or the step is complete, but has used another ``learning_rate``.
             NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the step
                 overflowed on a shard, which then accepts no more updates.
-            DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
-                replicated until the step completes, and duplicates are ignored.
+            DeadlineExceeded: The microbatches that the message names are still missing. Push this one
+                again: it is not replicated until the step completes, and duplicates are ignored.
         """
-        return await self.push_microbatch_with_rows(gradient, (), step, microbatch, examples)
+        return await self.push_microbatch_with_rows(
+            gradient, (), step, microbatch, examples, learning_rate
+        )
 
     async def push_microbatch_with_rows(
-        self, gradient: object, rows: Rows, step: int, microbatch: int, examples: int
+        self,
+        gradient: object,
+        rows: Rows,
+        step: int,
+        microbatch: int,
+        examples: int,
+        learning_rate: float | None = None,
     ) -> PushResult:
         """Like `push_microbatch`, but also push ``rows``, the finite gradients of the sparse tables."""
         step, microbatch, examples = map(check_integer, (step, microbatch, examples))
@@ -724,9 +725,21 @@ class TableClient:
             raise UserError(
                 f"microbatch {microbatch} is out of range: a step has {spec.microbatches}"
             )
-        values = flatten(self.name, gradient, spec)
-        sums = [PartialSum(Span(microbatch, microbatch + 1), examples, values, rows=rows)]
-        push = StepPush(self.router, self.me, sums, step=step, microbatches=spec.microbatches)
+        if learning_rate is not None:
+            learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
+        if gradient is None and not examples:
+            gradient = Gradient([aligned(0)], Selection(()))
+        values = self._layout.gather(gradient)
+        sums = [PartialSum(Span(microbatch, microbatch + 1), examples, values.joined(), rows=rows)]
+        push = StepPush(
+            self.router,
+            self.me,
+            sums,
+            step=step,
+            microbatches=spec.microbatches,
+            learning_rate=learning_rate,
+            selection=values.selection,
+        )
         is_repeated = self._last_microbatch == (step, microbatch)
         self._last_microbatch = step, microbatch
         await push.send(bounded=True)

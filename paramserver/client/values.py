@@ -46,6 +46,8 @@ MAX_LISTED = 5
 
 Arrays = dict[str, npt.NDArray[Any]]
 """Arrays by their paths; see `paramserver.config.spec.shapes`."""
+NamedTuples = Mapping[str, Any]
+"""The classes of a value's named tuples, by their paths. They are the caller's, and never stored."""
 
 
 def split_value(
@@ -122,8 +124,8 @@ def _collect(
 def _is_list(value: Any, known: object) -> bool:
     """Return True if ``value`` is a sequence of separate arrays, and False if it is a single array.
 
-    A list of numbers counts as a single array, unless ``known`` says otherwise. ``known`` is the
-    table's structure at this path, or None if the table does not exist yet.
+    A list of numbers counts as a single array, unless it is a named tuple or ``known`` says otherwise.
+    ``known`` is the table's structure at this path, or None if the table does not exist yet.
     """
     if isinstance(known, list):
         if not known or known[0] not in SEQUENCE_TAGS:
@@ -136,8 +138,10 @@ def _is_list(value: Any, known: object) -> bool:
 
 def _is_numbers(value: list[object] | tuple[object, ...]) -> bool:
     """Return True if a (nested) list contains only numbers, and so denotes a single array."""
+    if not value or _is_named_tuple(value):
+        return False
     kinds = (bool, int, float, np.number, np.bool_)
-    return bool(value) and all(
+    return all(
         isinstance(item, kinds) or (isinstance(item, list | tuple) and _is_numbers(item))
         for item in value
     )
@@ -170,6 +174,15 @@ def to_numpy(value: object, expects: str, *, exact: bool = False) -> npt.NDArray
 
 def as_array(table: str, path: str, value: object, *, exact: bool = False) -> npt.NDArray[Any]:
     """Convert the array at ``path`` of a value to NumPy; raise `UserError` unless it is numeric."""
+    torch: Any = sys.modules.get("torch")
+    if torch is not None and type(value) is torch.Tensor:  # most gradients, of which there are many
+        tensor: Any = value
+        if tensor.dtype is torch.float32:
+            try:
+                converted: Floats = tensor.numpy(force=True)
+                return converted
+            except TypeError, RuntimeError:  # `to_numpy` explains it
+                pass
     prefix = f"table {table!r} expects numbers{f' for {path!r:.80}' if path else ''}"
     if isinstance(value, list | tuple) and (exact or not _is_numbers(value)):
         # NumPy rejects lists of tensors, and would round the integer in [2**60 + 1, 0.5].
@@ -181,7 +194,8 @@ def as_array(table: str, path: str, value: object, *, exact: bool = False) -> np
         value = items
     array = to_numpy(value, prefix, exact=exact)
     is_integer = array.dtype.kind in "biu"
-    if not is_integer and "float" not in array.dtype.name:  # also matches JAX's bfloat16
+    # The name is slow to compute, but also matches JAX's bfloat16.
+    if not is_integer and array.dtype.kind != "f" and "float" not in array.dtype.name:
         what = f"{type(value).__name__} of {array.dtype}" if array.ndim else type(value).__name__
         hint = ": convert it to a list" if isinstance(value, Iterator) else ""
         raise UserError(f"{prefix}, not {what}{hint}")
@@ -250,11 +264,14 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
                 view[...] = arrays[path]
     if not is_finite(flat):
         path = next(path for path, view in views(spec, flat) if not np.isfinite(view).all())
-        raise NonFinite(
-            f"values for table {table!r} contain NaN or infinity{f' at {path!r:.80}' if path else ''}: "
-            "not sent"
-        )
+        raise non_finite_error(table, path)
     return flat
+
+
+def non_finite_error(table: str, path: str) -> NonFinite:
+    """Return the error for a value whose array at ``path`` is not finite in float32."""
+    where = f" at {path!r:.80}" if path else ""
+    return NonFinite(f"values for table {table!r} contain NaN or infinity{where}: not sent")
 
 
 def require_shapes(table: str, arrays: Arrays, spec: TableSpec) -> None:
@@ -270,16 +287,19 @@ def _format_mismatches(arrays: Arrays, expected: dict[str, Shape]) -> str:
     unexpected = [path for path in arrays if path not in expected]
     mismatches = []
     for path in [*unexpected[:1], *expected, *unexpected[1:]]:
-        name = f"{path!r:.80}" if path else "an array"
-        if path not in arrays:
-            mismatches.append(f"{name} of shape {[*expected[path]]}, which is missing")
-        elif path not in expected:
-            mismatches.append(
-                f"no {name if path else 'single array'} of shape {[*arrays[path].shape]}"
-            )
-        elif arrays[path].shape != expected[path]:
-            mismatches.append(f"{name} of shape {[*expected[path]]}, not {[*arrays[path].shape]}")
+        given = arrays[path].shape if path in arrays else None
+        if given != expected.get(path):
+            mismatches.append(format_mismatch(path, expected.get(path), given))
     return join_first(mismatches, MAX_LISTED, "; ")
+
+
+def format_mismatch(path: str, expected: Shape | None, given: Shape | None) -> str:
+    """Say what a table expects at ``path``. A shape is None if there is no such array."""
+    name = f"{path!r:.80}" if path else "an array"
+    if expected is None:
+        return f"no {name if path else 'single array'} of shape {list(given or ())}"
+    problem = "which is missing" if given is None else f"not {[*given]}"
+    return f"{name} of shape {[*expected]}, {problem}"
 
 
 def views(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:
@@ -296,14 +316,38 @@ def unflatten(spec: TableSpec, flat: Floats) -> Any:
     return flat if spec.shapes is None else assemble(spec.shapes, dict(views(spec, flat)))
 
 
-def assemble(shapes: Any, arrays: Arrays, path: str = "") -> Any:
-    """Rebuild a value from its shapes and arrays: the inverse of `split_value`."""
+def assemble(shapes: Any, arrays: Arrays, named: NamedTuples | None = None, path: str = "") -> Any:
+    """Rebuild a value from its shapes, arrays and ``named`` tuples: the inverse of `split_value`."""
     if isinstance(shapes, dict):
-        return {key: assemble(item, arrays, key_path(path, key)) for key, item in shapes.items()}
+        return {k: assemble(item, arrays, named, key_path(path, k)) for k, item in shapes.items()}
     if shapes and isinstance(shapes[0], str):
-        items = [assemble(item, arrays, index_path(path, at)) for at, item in enumerate(shapes[1:])]
-        return tuple(items) if shapes[0] == "tuple" else items
+        inner = enumerate(shapes[1:])
+        items = [assemble(item, arrays, named, index_path(path, at)) for at, item in inner]
+        return rebuild_sequence(shapes[0], items, named.get(path) if named else None)
     return arrays[path]
+
+
+def rebuild_sequence(kind: str, items: list[Any], named_tuple: Any) -> Any:
+    """Return ``items`` as a "list" or a "tuple", of the class ``named_tuple`` if one is given."""
+    if kind == "list":
+        return items
+    return tuple(items) if named_tuple is None else named_tuple._make(items)
+
+
+def named_tuples_in(value: object, path: str = "") -> NamedTuples:
+    """Return the classes of the named tuples in a value that `split_value` has accepted."""
+    found: dict[str, Any] = {path: type(value)} if _is_named_tuple(value) else {}
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            found |= named_tuples_in(item, key_path(path, key))
+    elif isinstance(value, list | tuple) and _is_list(value, None):
+        for index, item in enumerate(value):
+            found |= named_tuples_in(item, index_path(path, index))
+    return found
+
+
+def _is_named_tuple(value: object) -> bool:
+    return isinstance(value, tuple) and hasattr(value, "_make")
 
 
 def check_integer(number: Any, what: str = "step, microbatch and examples") -> int:

@@ -2,8 +2,8 @@
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
 slices' float32 data in the order of ``slices``; in a push, a block of rows for each sparse table
-follows (`paramserver.config.spec.rows.read_blocks`). Out-of-range values are rejected during
-decoding.
+follows (`paramserver.config.spec.rows.read_blocks`). If a request has `Ranges`, a body has only those
+elements. Out-of-range values are rejected during decoding.
 """
 
 from __future__ import annotations
@@ -21,6 +21,10 @@ MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
 MAX_LISTED_ROWS = 1 << 17
 MAX_HOLD_SECONDS = 3600.0
+MAX_RANGES = 1 << 14
+"""The most tensors of a table that is pushed or pulled in part."""
+MAX_MISSING = 6
+"""The number of missing microbatches that a reply lists."""
 COMMIT_SLICE = 0
 """The slice of a versioned table that is written last, and so has the newest published version."""
 WRITER_IDS = 1 << 32
@@ -34,6 +38,13 @@ Magnitude = Annotated[float, Field(ge=0, le=1e200)]
 """A finite, non-negative number, such as a norm, a sum of squares or a sum of microbatch weights."""
 RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_SPARSE_TABLES)]
 """The number of rows of each sparse table, in the order of `TableSpec.sparse_tables`."""
+Ranges = Annotated[tuple[tuple[Count, Count], ...], Field(max_length=MAX_RANGES)]
+"""Ascending ranges ``(start, stop)`` of elements; see `paramserver.shard.dense.ranges`.
+
+In a request, they count from the first element of its first slice, and None stands for all elements.
+"""
+Skips = tuple[tuple[Count, Count], ...]
+"""A slice's elements as runs ``(length, missed updates)``; empty if none has missed an update."""
 
 
 class SliceRef(NamedTuple):
@@ -80,6 +91,13 @@ class Subtree(NamedTuple):
     examples: Count
     weight: Magnitude | None = None
     rows: RowCounts = ()
+
+
+class StepRate(NamedTuple):
+    """The learning rate that a ``microbatch`` of a BSP step asks for; None for the scheduled one."""
+
+    microbatch: Count
+    learning_rate: RateValue | None
 
 
 @message(2000)
@@ -132,6 +150,7 @@ class Pull(RequestMessage[PullReply]):
     uncommitted: bool = False
     worker: Name = ""
     shadows: tuple[int, ...] = ()
+    ranges: Ranges | None = None
 
 
 @message(2004)
@@ -277,6 +296,8 @@ class Push(RequestMessage[PushReply]):
         length: For a delta, how many pushes of each other worker it may miss without being stale.
         return_weights: True if the reply should carry the new weights, which saves a pull.
         shadows: See `Pull`.
+        ranges: The elements of a plain gradient. The update leaves the others as they are.
+        returned: The elements of the weights that the reply should carry.
     """
 
     table: str
@@ -296,6 +317,8 @@ class Push(RequestMessage[PushReply]):
     length: Annotated[int, Field(ge=1)] = 1
     return_weights: bool = False
     shadows: tuple[int, ...] = ()
+    ranges: Ranges | None = None
+    returned: Ranges | None = None
 
 
 @message(2015)
@@ -311,6 +334,9 @@ class PushSumsReply:
         squares: Each slice's sum of squares of the summed gradient, if ``measure`` was set and all
             slices have the whole step. An entry is None if the step is so old that every slice has
             committed it.
+        missing: If the step is open, the first microbatches that a slice lacks.
+        rate: If the step has closed with another learning rate than the push asked for, the microbatch
+            that has decided it, and what that asked for.
     """
 
     closed: bool
@@ -319,6 +345,8 @@ class PushSumsReply:
     held: Seconds
     versions: list[SliceVersion]
     squares: list[Magnitude | None]
+    missing: Annotated[tuple[Count, ...], Field(max_length=MAX_MISSING)] = ()
+    rate: StepRate | None = None
 
 
 @message(2016)
@@ -339,7 +367,7 @@ class PushSums(RequestMessage[PushSumsReply]):
             known. It is ignored if the request covers the whole table, because the shard then computes
             the norm itself.
         norm: The norm of the step's summed gradient, from the squares of all slices.
-        learning_rate: If given, it replaces the scheduled rate; the same in all pushes of a step.
+        learning_rate: If given, it replaces the scheduled rate; see `StepSums.rate`.
         rows_checked: True if the rows were pulled with `PullRows.in_step`, which checked that they
             fit. The shard then accepts them even if it is full.
         encoded: True if the dense sums are compressed with the table's codec.
@@ -349,6 +377,7 @@ class PushSums(RequestMessage[PushSumsReply]):
             `StageSums` with this token. The primary then need not send it there.
         bound: If given, the worker has found the dense sums finite, with at most this Euclidean norm.
             The shard relies on it only if it reads them in the worker's own memory.
+        ranges: The elements of a single plain sum. The step leaves those that no push has as they are.
     """
 
     body_by_reference = True
@@ -371,6 +400,7 @@ class PushSums(RequestMessage[PushSumsReply]):
     staged: Count = 0
     handed: Count = 0
     bound: Magnitude | None = None
+    ranges: Ranges | None = None
 
 
 @message(2017)
@@ -465,6 +495,7 @@ class PullVersion(RequestMessage[PullReply]):
     table: str
     slices: list[SliceRef]
     version: Count
+    ranges: Ranges | None = None
 
 
 @message(2025)

@@ -16,15 +16,18 @@ import numpy.typing as npt
 
 from paramserver.config import TableSpec
 from paramserver.errors import BadCheckpoint
+from paramserver.shard.dense import ranges
 from paramserver.shard.jobs import Job
 from paramserver.shard.loading import restore
-from paramserver.shard.messages import COMMIT_SLICE
+from paramserver.shard.messages import COMMIT_SLICE, Skips
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
 WEIGHTS_TENSOR = "weights"
+SKIPS_TENSOR = "skips"
+"""A slice's `Skips` as int64 [runs, 2]. A snapshot has this tensor only if the slice has any."""
 MIN_VERSIONS = 2
 """The number of versions of each slice that a shard may pin even beyond `VERSIONS_BYTES`."""
 MAX_VERSIONS = 256
@@ -56,7 +59,11 @@ def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     weights = slice_.weights
     state = slice_.share_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
-    tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
+    tensors: dict[str, npt.NDArray[Any]] = dict(
+        zip(_tensor_names(len(state)), (weights.array, *state), strict=True)
+    )
+    if slice_.skips:
+        tensors[SKIPS_TENSOR] = np.array(slice_.skips, np.int64)
     # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.
     step = max(weights.step, slice_.vectors.closed_steps)
     return SliceSnapshot(weights.n, step, tensors, rows)
@@ -101,8 +108,21 @@ def load_snapshot(
     if any(found.get(name) != (np.dtype(np.float32), (slice_.size,)) for name in names):
         raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
     values = np.stack([snapshot.tensors[name] for name in names])
+    slice_.skips = _stored_skips(slice_, snapshot)
     slice_.rows = rows
     restore(table, [slice_], values, [(snapshot.updates, snapshot.step)])
+
+
+def _stored_skips(slice_: Slice, snapshot: SliceSnapshot) -> Skips:
+    """Return the skips in a snapshot; raise `BadCheckpoint` unless they fit the slice."""
+    stored = snapshot.tensors.get(SKIPS_TENSOR)
+    if stored is None:
+        return ()
+    if stored.dtype == np.int64 and stored.shape[1:] == (2,):
+        skips = tuple([(length, missed) for length, missed in stored.tolist()])
+        if ranges.are_valid(skips, slice_.size, snapshot.updates):
+            return skips
+    raise BadCheckpoint(f"the stored step counts of slice {slice_.name} do not match its table")
 
 
 def _tensor_names(states: int) -> list[str]:

@@ -6,9 +6,11 @@ from collections.abc import Callable, Sequence
 
 from paramserver.rpc import Response
 from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.dense.ranges import split
 from paramserver.shard.messages import (
     PullReply,
     PushReply,
+    Ranges,
     SliceVersion,
 )
 from paramserver.shard.slice import Slice
@@ -73,14 +75,16 @@ def why_unreadable(table: ShardTable, slices: Sequence[Slice], step: int | None)
     )
 
 
-def pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
+def pull_reply(
+    slices: Sequence[Slice], step: int | None, *, uncommitted: bool, ranges: Ranges | None = None
+) -> Response:
     """Build the reply to a pull, with the weights that `Slice.version` selects for ``step``."""
-    versions, body = weights_of(slices, step, uncommitted=uncommitted)
+    versions, body = weights_of(slices, step, uncommitted=uncommitted, ranges=ranges)
     return Response(PullReply(True, versions, committed_step(slices)), body)
 
 
 def weights_of(
-    slices: Sequence[Slice], step: int | None, *, uncommitted: bool
+    slices: Sequence[Slice], step: int | None, *, uncommitted: bool, ranges: Ranges | None = None
 ) -> tuple[list[SliceVersion], list[memoryview]]:
     """Return the versions of the slices' weights for a reply, and their bytes without a copy."""
     versions = []
@@ -89,6 +93,9 @@ def weights_of(
         weights = slice_.version(step, uncommitted=uncommitted)
         versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
         body.append(weights.array.data.cast("B"))
+    if ranges is not None:
+        parts = zip(body, split(ranges, [slice_.size for slice_ in slices]), strict=True)
+        body = [whole[4 * start : 4 * stop] for whole, own in parts for start, stop in own]
     return versions, body
 
 

@@ -11,6 +11,7 @@ from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.deltas import Round
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
+from paramserver.shard.messages import Skips, StepRate
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, DeltaUpdates, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.vectors.store import SliceVectors
@@ -105,6 +106,8 @@ class SliceState:
         current: The newest weights; None before initialization.
         previous: The weights of the previous BSP steps, newest first.
         state: The optimizer state arrays. Only an update may use them directly; see `share_state`.
+        skips: With Adam, the updates that elements have missed; see `paramserver.shard.dense.ranges`.
+        idle: The number of the latest updates that have changed neither weights nor optimizer state.
         squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
@@ -119,6 +122,8 @@ class SliceState:
         self.current: Weights | None = None
         self.previous: list[Weights] = []
         self.state: tuple[Floats, ...] = ()
+        self.skips: Skips = ()
+        self.idle = 0
         self.squares: tuple[float, ...] = ()
         self.vectors = SliceVectors()
         self.rows: RowPartition | None = None
@@ -140,7 +145,19 @@ class SliceState:
         self.step = step
         self.current = Weights(arrays[0], n, step)
         self.last_update = None
+        self.idle = 0
         self.replace_state(tuple(arrays[1:]))
+
+    def count_idle_update(self, *, is_step: bool) -> None:
+        """Advance a backup by an update that has left its arrays as they are."""
+        old = self.weights
+        self.n += 1
+        self.step += is_step
+        self.current = Weights(old.array, self.n, self.step)
+        self.last_update = None
+        self.idle += 1
+        if is_step:
+            self.previous = [old, *self.previous][:RETAINED_STEPS]
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
         """Replace the optimizer state with the arrays ``state``, to which nothing else may refer."""
@@ -178,6 +195,7 @@ class Slice(SliceState):
         chain_version: The version of the slice's chain.
         has_steps: True in BSP.
         sums: The partial sums of the current BSP step.
+        last_rate: The learning rate of the last BSP step, if this primary has applied it.
         committed: The weights that readers see. They lag ``current`` until replicated.
         replicated: True if the replication layer sets ``committed``. Otherwise `publish` commits each
             update at once.
@@ -208,6 +226,7 @@ class Slice(SliceState):
         self.chain_version = chain_version
         self.has_steps = has_steps
         self.sums = sums
+        self.last_rate: StepRate | None = None
         self.committed: Weights | None = None
         self.replicated = False
         self.retained_steps = 1
@@ -270,8 +289,11 @@ class Slice(SliceState):
             # A step is retained with its rows or not at all.
             del self.previous[len(self.rows.log) :]
 
-    def publish(self, array: Floats, *, bounded: bool) -> None:
-        """Install ``array`` as the current weights, advancing the update count and the BSP step."""
+    def publish(self, array: Floats, *, bounded: bool, is_idle: bool = False) -> None:
+        """Install ``array`` as the current weights, advancing the update count and the BSP step.
+
+        ``is_idle`` is True if the update has changed neither the weights nor the optimizer state.
+        """
         old = self.weights
         self.n += 1
         if self.has_steps:
@@ -279,7 +301,9 @@ class Slice(SliceState):
         self.current = Weights(array, self.n, self.step)
         self.bounded = bounded
         self.last_update = None
+        self.idle = self.idle + 1 if is_idle else 0
         if self.has_steps:
+            self.last_rate = self.sums.rate
             if self.sums.square is not None:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]
             self.sums.reset()

@@ -11,5 +11,6 @@ for SSP and ASP.
     pushes       applies an SSP or ASP push exactly once
     deltas       the rule by which asynchronous workers combine their deltas
     versions     writes the versions that a client publishes
+    ranges       the ranges of a push or pull of some tensors, and the updates that the others miss
     update_ops   turns a gradient into optimizer operations, for all consistency models
 """

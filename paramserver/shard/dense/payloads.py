@@ -8,13 +8,14 @@ It then hands each slice's total to the table's payloads. A payload that publish
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from itertools import groupby
 from typing import ClassVar, cast
 
 from paramserver.base import Floats
 from paramserver.config import TableSpec, clip_factor
 from paramserver.shard.dense.sums import SubtreeSum
-from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
+from paramserver.shard.dense.update_ops import Change, is_idle, plan_rows, update_ops
 from paramserver.shard.jobs import Checksum, Job, Op, Sum
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
 from paramserver.shard.slice import LastUpdate, Slice
@@ -51,15 +52,6 @@ class Payload(ABC):
     def publish(self, job: Job) -> None:
         """Install the new state, and add it to the replication log. The ``job`` has succeeded."""
 
-    def _publish_weights(
-        self, arrays: Sequence[Floats], updates: Mapping[Slice, LastUpdate], *, bounded: bool
-    ) -> None:
-        for slice_, array in zip(self._slices, arrays, strict=True):
-            slice_.publish(array, bounded=bounded)
-            slice_.last_update = updates.get(slice_)
-        if self._table.replication is not None:
-            self._table.replication.record(self._slices, None)
-
 
 class DenseWeights(Payload):
     """Applies a BSP step's mean gradient to the dense weights, with the table's optimizer.
@@ -69,26 +61,29 @@ class DenseWeights(Payload):
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
+        changed = [s for s in slices if not is_idle(table, s, s.sums.used)]
         self._states = {
             s: tuple([table.buffers.empty(s.size) for _ in s.state])
-            for s in slices
+            for s in changed
             if s.is_state_shared or table.shares_state(s)
         }
-        self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
-        self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_updates(s)}
+        self._outputs = {slice_: table.buffers.empty(slice_.size) for slice_ in changed}
+        self._kept = {s: table.gradients.empty(s.size) for s in changed if table.replays_updates(s)}
+        self._changes: list[Change] = []
         self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the optimizer's operations."""
         clip_norm = self._table.spec.optimizer.clip_norm
-        changes = []
+        changes = self._changes
         ops = []
-        for slice_, total, out in zip(self._slices, totals, self._outputs, strict=True):
+        for slice_, total in zip(self._slices, totals, strict=True):
             sums = slice_.sums
+            out = self._outputs.get(slice_, slice_.weights.array)
             scale = 1 / (total.weight or 1.0)
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
-            change = Change(slice_, values, scale, total.norm, out, addend)
+            change = Change(slice_, values, scale, total.norm, out, addend, used=sums.used)
             change.learning_rate = sums.learning_rate
             change.state_scale = 1 / max(total.examples, 1)
             change.new_state = self._states.get(slice_, ())
@@ -136,8 +131,13 @@ class DenseWeights(Payload):
         updates = {}
         for c, sums, payload, checksum in self._replayed:
             factors = c.scale, c.clip, c.learning_rate, c.state_scale
-            updates[c.slice] = LastUpdate(StepUpdate(*factors, sums, checksum.result), payload)
-        self._publish_weights(self._outputs, updates, bounded=job.bounded)
+            step = StepUpdate(*factors, sums, checksum.result, c.used)
+            updates[c.slice] = LastUpdate(step, payload)
+        for change in self._changes:
+            change.publish(bounded=job.bounded)
+            change.slice.last_update = updates.get(change.slice)
+        if self._table.replication is not None:
+            self._table.replication.record(self._slices, None)
 
 
 class SparseRows(Payload):
@@ -145,8 +145,13 @@ class SparseRows(Payload):
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
-        gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in slices]
-        self._update, self._ops = plan_rows(table, gradients, None, may_refuse=False)
+        self._updates = []
+        self._ops: list[Op] = []
+        for rate, some in groupby(slices, lambda s: s.sums.learning_rate):  # their steps may differ
+            gradients = [(s, s.sums.rows, 1 / s.sums.divisor) for s in some]
+            update, ops = plan_rows(table, gradients, rate, may_refuse=False)
+            self._updates.append(update)
+            self._ops += ops
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the operation that computes the new rows, unless they are few and already computed."""
@@ -154,7 +159,8 @@ class SparseRows(Payload):
 
     def publish(self, job: Job) -> None:
         """Write the new rows."""
-        self._update.apply()
+        for update in self._updates:
+            update.apply()
 
 
 class SolverGradient(Payload):

@@ -18,10 +18,11 @@ from paramserver.base import Floats, PeerId
 from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
+from paramserver.shard.dense import ranges
 from paramserver.shard.dense.deltas import Divisor, Round, choose_divisor
-from paramserver.shard.dense.update_ops import Change, delta_change, plan_rows, update_ops
+from paramserver.shard.dense.update_ops import Change, delta_change, is_idle, plan_rows, update_ops
 from paramserver.shard.jobs import Call, Checksum, Job, Op
-from paramserver.shard.messages import Push
+from paramserver.shard.messages import Push, Ranges
 from paramserver.shard.replication.messages import AppliedDelta, DedupEntry, DeltaUpdates
 from paramserver.shard.rows.update import RowUpdate
 from paramserver.shard.slice import LastUpdate, Slice
@@ -84,7 +85,8 @@ def apply_directly(
     Returns:
         The push's staleness, or None if nothing was changed and `SequencedPush` must handle the push.
         That is the case for a retry, a round's delta, an update that fails or resets the optimizer
-        state, and a table with non-trainable state, training phases or sparse tables.
+        state, tensors that are or were left out, and a table with non-trainable state, training phases
+        or sparse tables.
 
     Raises:
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
@@ -94,7 +96,7 @@ def apply_directly(
     spec = table.spec
     if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
         return None
-    if spec.rows:
+    if spec.rows or slice_.skips or message.ranges is not None:
         return None
     worker = PeerId(message.worker, message.incarnation)
     sequence = message.sequence
@@ -158,7 +160,7 @@ class SequencedPush(Work):
             table: The target table.
             message: The request.
             slices: The target slices.
-            update: The slices' concatenated ranges of the gradient or delta.
+            update: The slices' concatenated parts of the gradient or delta; see `Push.ranges`.
             rows: The gradients of each slice's rows, if the table has sparse tables.
             payloads: The result of `replayed_payloads`.
 
@@ -183,6 +185,10 @@ class SequencedPush(Work):
         self._checksums: dict[Slice, Checksum] = {}
         self._rows = dict(zip(slices, rows, strict=False))
         self._row_update: RowUpdate | None = None
+        self._used: dict[Slice, Ranges] = {}
+        if message.ranges is not None:
+            sizes = [slice_.size for slice_ in slices]
+            self._used = dict(zip(slices, ranges.split(message.ranges, sizes), strict=True))
         if table.has_steps:
             table.raise_if_versioned()
             raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
@@ -190,7 +196,7 @@ class SequencedPush(Work):
         acknowledged_below = message.acknowledged_below
         seen = table.dedup.check(self.worker, sequence, acknowledged_below)
         for slice_ in slices:
-            stop = start + slice_.size
+            stop = start + (ranges.count(self._used[slice_]) if self._used else slice_.size)
             bit = 1 << slice_.index
             if seen.applied & bit:
                 self.duplicates += 1
@@ -242,7 +248,14 @@ class SequencedPush(Work):
     def _plan_change(self, slice_: Slice, update: Floats) -> Change:
         """Plan the update of one slice's dense elements, which no other work may precede any more."""
         message = self._message
-        out = self.table.buffers.empty(slice_.size)
+        used = self._used.get(slice_)
+        if used:
+            ranges.require_few_edges(slice_.skips, used)
+        if is_idle(self.table, slice_, used):
+            out = slice_.weights.array
+        else:
+            out = self.table.buffers.empty(slice_.size)
+            update = update if used is None else ranges.expand(update, used, slice_.size)
         self._divisors[slice_] = _divisor_of(
             self.table, message, slice_, self._pulled[slice_.index]
         )
@@ -257,6 +270,7 @@ class SequencedPush(Work):
             out,
             learning_rate=rate,
             is_stale=message.workers > 1,
+            used=used,
         )
 
     def _plan_round(self, change: Change) -> list[Op]:
@@ -284,7 +298,7 @@ class SequencedPush(Work):
         """Publish a slice's new weights, and keep the compressed delta if a backup will replay it."""
         slice_ = change.slice
         earlier = slice_.last_update
-        slice_.publish(change.out, bounded=bounded)
+        change.publish(bounded=bounded)
         slice_.round = self._rounds.get(slice_, slice_.round)
         if slice_ in self._payloads:
             update = DeltaUpdates([self._applied_delta(slice_)], self._checksums[slice_].result)

@@ -19,11 +19,12 @@ import numpy as np
 from paramserver.base import Floats, PeerId, Span
 from paramserver.config import Rows, global_norm, is_subtree
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
+from paramserver.shard.dense import ranges
 from paramserver.shard.dense.payloads import Payload, payloads_of
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.dense.update_ops import clipping_ops
 from paramserver.shard.jobs import Job, Op
-from paramserver.shard.messages import PushSums
+from paramserver.shard.messages import PushSums, Ranges
 from paramserver.shard.replication.messages import EncodedSum
 from paramserver.shard.rows.update import missing_bytes
 from paramserver.shard.slice import Slice
@@ -48,7 +49,7 @@ def accept_sums(
         message: The request.
         slices: The target slices.
         values: The dense sums, one subtree after another. Each consists of the slices' concatenated
-            ranges.
+            elements, with zeros outside of `PushSums.ranges`.
         norm: The Euclidean norm of ``values``.
         body: The request body that contains ``values``. Each sum that is kept takes a reference to
             it.
@@ -59,8 +60,8 @@ def accept_sums(
         The slices for which at least one of the sums was new.
 
     Raises:
-        BadMessage: A subtree is invalid, the number of microbatches or the learning rate differs
-            from that of earlier pushes, or a step to average has no examples.
+        BadMessage: A subtree is invalid, or the number of microbatches differs from that of earlier
+            pushes.
         Evicted: The worker was evicted.
         Rejected: The table is stopped or not BSP, or a slice is uninitialized.
         ShardFull: The rows would not fit.
@@ -79,6 +80,11 @@ def accept_sums(
     if rows and not message.rows_checked:
         new_rows = [(slice_, rows[i][at]) for at, slice_ in enumerate(slices) for i in missing[at]]
         _require_room(table, new_rows)
+    used: Sequence[Ranges | None] = [None] * len(slices)
+    if message.ranges is not None:
+        used = ranges.split(message.ranges, [slice_.size for slice_ in slices])
+        for slice_, own in zip(slices, used, strict=True):
+            ranges.require_few_edges(slice_.skips, slice_.sums.used, own)
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
     payloads: list[Floats] = []
     if encoded and len(slices) == 1 and table.replays_updates(slices[0]):
@@ -100,9 +106,9 @@ def accept_sums(
                 subtree.encoded = (
                     (EncodedSum(spans[i].start, spans[i].stop, *origin), payloads[i]),
                 )
+            slice_.sums.describe(subtree, message.learning_rate, used[at])
             slice_.sums.add(subtree, message.microbatches)
         if indices:
-            slice_.sums.learning_rate = message.learning_rate
             new.append(slice_)
             slice_.free_oldest()
         if message.norm is not None and message.step == slice_.closed_steps:
@@ -182,8 +188,6 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
             f"step {message.step} of table {table.name!r} has {sums.microbatches} microbatches, "
             f"not {message.microbatches}"
         )
-    if sums.microbatches and sums.learning_rate != message.learning_rate:
-        raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
     return [i for i, span in enumerate(spans) if not sums.covers(span)]
 
 
@@ -291,9 +295,9 @@ class StepWork(Work):
         if optimizer.clips:
             for slice_ in first_pass:
                 total = slice_.sums.borrow_total(self._inputs)
-                ranges = table.trainable_ranges(slice_)
+                trainable = table.trainable_ranges(slice_)
                 squares = self._measuring.get(slice_, [])
-                ops += clipping_ops(table, total, ranges, slice_.sums.divisor, squares)
+                ops += clipping_ops(table, total, trainable, slice_.sums.divisor, squares)
         totals = [slice_.sums.take_total() for slice_ in closing]
         self._inputs += totals
         for payload in self._payloads:

@@ -14,8 +14,10 @@ from typing import NamedTuple, cast
 from paramserver.base import Floats, PeerId, Span
 from paramserver.cluster import STAGED_COPIES, TableEntry
 from paramserver.config import Combine, SumTree
+from paramserver.shard.dense import ranges
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import ArrayPool
+from paramserver.shard.messages import Ranges, StepRate
 from paramserver.shard.replication.messages import EncodedSum
 from paramserver.shard.rows.update import RowSums, add_lazily
 
@@ -141,7 +143,10 @@ class StepSums:
 
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
-        learning_rate: The rate that the step's pushes ask for, or None for the scheduled one.
+        rate: The step's learning rate, which is that of its first microbatch with examples. Pushes
+            reach the slices in different orders. If a slice took the first rate to arrive, and refused
+            the others, workers that disagree could leave a step that no push can complete.
+        used: The elements for which some push has a gradient; None for all.
         received: The number of microbatches that have arrived.
         examples: The number of examples in the microbatches that have arrived.
         closing: True once the work that applies the step is queued.
@@ -159,7 +164,9 @@ class StepSums:
         self.closing = False
         self.square: float | None = None
         self.global_norm: float | None = None
-        self.learning_rate: float | None = None
+        self.rate: StepRate | None = None
+        self._rate_rank = (False, 0)
+        self.used: Ranges | None = ()
 
     def __repr__(self) -> str:
         return f"<StepSums: {self.received} of {self.microbatches} in {len(self._tree.sums)} sums>"
@@ -178,6 +185,23 @@ class StepSums:
     def rows(self) -> RowSums:
         """The summed gradients of the rows in a complete step."""
         return self._tree.sums[0].rows
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The rate that the step's pushes ask for, or None for the scheduled one."""
+        return self.rate.learning_rate if self.rate is not None else None
+
+    def missing(self) -> Iterator[int]:
+        """Yield the microbatches that have not arrived, in ascending order."""
+        return (at for at in range(self.microbatches) if not self.covers(Span(at, at + 1)))
+
+    def describe(self, new: SubtreeSum, learning_rate: float | None, used: Ranges | None) -> None:
+        """Record the rate that a ``new`` sum asks for, and the elements for which it has a gradient."""
+        rank = not new.examples, new.span.start
+        if self.rate is None or rank < self._rate_rank:
+            self.rate = StepRate(new.span.start, learning_rate)
+            self._rate_rank = rank
+        self.used = ranges.unite(self.used, used)
 
     def covers(self, subtree: Span) -> bool:
         """Return True if all microbatches of a subtree have arrived."""
@@ -311,7 +335,8 @@ class StepSums:
         self._unplanned.clear()
         self.microbatches = self.received = self.examples = 0
         self.closing = False
-        self.square = self.global_norm = self.learning_rate = None
+        self.square = self.global_norm = self.rate = None
+        self.used = ()
 
 
 class _Staged(NamedTuple):

@@ -37,10 +37,10 @@ def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
     """Return True if ``worker`` may train a burst on a table, starting at ``step``.
 
     This shard must hold the only replica of every slice. Each slice must be writable and committed at
-    ``step``, and must not have received a push for it.
+    ``step``, and must not have received a push for it, or have left out a tensor under Adam.
     """
     slices = table.slices.values()
-    if not table.is_whole or table.update_limit is not None:
+    if not table.is_whole or table.update_limit is not None or any(s.skips for s in slices):
         return False
     try:
         if table.replication is not None and table.replication.has_successor(slices):

@@ -7,7 +7,9 @@ from dataclasses import dataclass, replace
 
 from paramserver.base import Floats
 from paramserver.errors import OutOfMemory
+from paramserver.shard.dense import ranges
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
+from paramserver.shard.messages import Ranges, Skips
 from paramserver.shard.replication.messages import AppliedDelta
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
@@ -36,6 +38,8 @@ class Change:
         new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
             they are.
         is_stale: True for a gradient of one of a run's several workers, which gets no momentum.
+        used: If given, only these elements have a gradient. It is zero for the others.
+        skips: The slice's skips after the update, which `update_ops` fills in.
     """
 
     slice: Slice
@@ -50,6 +54,25 @@ class Change:
     state_share: float | None = None
     new_state: tuple[Floats, ...] = ()
     is_stale: bool = False
+    used: Ranges | None = None
+    skips: Skips = ()
+
+    def publish(self, *, bounded: bool) -> None:
+        """Make the result the slice's current version, after the job has succeeded."""
+        slice_ = self.slice
+        slice_.skips = self.skips
+        is_unchanged = self.used == () and self.out is slice_.weights.array
+        slice_.publish(self.out, bounded=bounded, is_idle=is_unchanged)
+
+
+def is_idle(table: ShardTable, slice_: Slice, used: Ranges | None) -> bool:
+    """Return True if a slice's next update, of the elements ``used``, changes none of its arrays.
+
+    Its `Change.out` is then the current weights, and the backups need not be sent them.
+    """
+    if used != ():
+        return False
+    return not slice_.state or table.spec.optimizer.hyperparameters_at(slice_.n)[2] != 1
 
 
 def delta_change(slice_: Slice, values: Floats, delta: AppliedDelta, out: Floats) -> Change:
@@ -76,6 +99,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         return []
     optimizer = table.spec.optimizer
     has_state = table.spec.state != 0
+    counts_steps = optimizer.name in ("adam", "adamw")
     ops: list[Op] = []
     subtracted: list[Update] = []
     averaged: list[Update] = []
@@ -94,6 +118,12 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         if slice_.n != last_n:
             last_n = slice_.n
             rate, momentum, step = optimizer.hyperparameters_at(last_n)
+        if is_idle(table, slice_, change.used):
+            if counts_steps:
+                change.skips = ranges.skips_after(ranges.runs(slice_.skips, (), slice_.size))
+            if not slice_.bounded or step % BOUND_CHECK_INTERVAL == 0:  # see `_skipping_ops`
+                ops.append(CheckBounded([current.array, *slice_.state]))
+            continue
         state = change.new_state or slice_.writable_state()
         if step == 1:
             zeroed += state
@@ -123,15 +153,21 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         used = [(0, weights)] if weights else []
         if phase is not None and phase.trainable is not None:
             used = sorted(table.trainable_ranges(slice_))
-        if change.new_state and used == [(0, slice_.size)] and step != 1:
+        if change.used is not None:
+            used = ranges.intersect(used, change.used)
+        skips = slice_.skips if step != 1 else ()
+        if change.new_state and used == [(0, slice_.size)] and step != 1 and not skips:
             update.old_state = slice_.state
         elif change.new_state:
             ops += map(copy_op, slice_.state, state, strict=False)
-        if used == [(0, weights)]:
+        if used == [(0, weights)] and not skips:
             updated.append(update)
             continue
         ops += _skipping_ops(update, used, slice_)
-        updated += [_subrange(update, *span) for span in used]
+        parts = [*ranges.runs(skips, used, slice_.size)]
+        updated += [_subrange(update, a, b, missed) for a, b, missed, is_used in parts if is_used]
+        if counts_steps and (skips or change.used is not None):
+            change.skips = ranges.skips_after(parts)
     # The stateless operations go first, so that their failure needs no rollback.
     if averaged:
         ops.append(Updates(AVERAGE, measured, averaged))
@@ -145,18 +181,18 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
 def clipping_ops(
     table: ShardTable,
     total: Floats,
-    ranges: Iterable[tuple[int, int]],
+    spans: Iterable[tuple[int, int]],
     divisor: float,
     squares: list[float],
 ) -> list[Op]:
-    """Return the operations that clip ``ranges`` of a step's summed gradient by value.
+    """Return the operations that clip ``spans`` of a step's summed gradient by value.
 
     The limit applies to ``total / divisor``. If the table clips by norm, the operations also append
-    each range's sum of squares to ``squares``.
+    each span's sum of squares to ``squares``.
     """
     optimizer = table.spec.optimizer
     ops = list[Op]()
-    for start, stop in ranges:
+    for start, stop in spans:
         if optimizer.clip_value is not None:
             ops.append(clamp_op(total[start:stop], optimizer.clip_value * divisor))
         if optimizer.clip_norm is not None:
@@ -225,10 +261,11 @@ def _skipping_ops(update: Update, used: list[tuple[int, int]], slice_: Slice) ->
     return ops
 
 
-def _subrange(update: Update, start: int, stop: int) -> Update:
-    """Return ``update`` restricted to the elements ``start:stop``."""
+def _subrange(update: Update, start: int, stop: int, missed: int = 0) -> Update:
+    """Return ``update`` restricted to the elements ``start:stop``, which have ``missed`` updates."""
     return replace(
         update,
+        step=max(update.step - missed, 1),
         weights=update.weights[start:stop],
         out=update.out[start:stop],
         state=tuple(array[start:stop] for array in update.state),

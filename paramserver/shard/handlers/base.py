@@ -23,6 +23,7 @@ from paramserver.rpc import (
 from paramserver.shard import replies
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
+from paramserver.shard.dense import ranges
 from paramserver.shard.messages import (
     Pull,
     Push,
@@ -138,13 +139,17 @@ class ShardHandlers:
         Raises:
             Overloaded, ShadowLost: The worker must ask again.
         """
+        if pull.shadows and pull.ranges is not None:
+            raise BadMessage("a compressed pull cannot have ranges")
         if pull.shadows:
             table.has_shadows = table.codec is not None
             extra = compressed.extra_copies(self._store)
             return compressed.pull_reply(
                 self._applier, table, slices, pull, uncommitted=uncommitted, extra=extra
             )
-        response = replies.pull_reply(slices, pull.step, uncommitted=uncommitted)
+        response = replies.pull_reply(
+            slices, pull.step, uncommitted=uncommitted, ranges=pull.ranges
+        )
         request.require_room(body=response.body)
         return response
 
@@ -158,7 +163,7 @@ class ShardHandlers:
 
     def _pushed(
         self,
-        request: AnyRequest,
+        request: Request[Push | PushSums],
         table: ShardTable,
         slices: Sequence[Slice],
         counts: Sequence[Sequence[int]],
@@ -168,11 +173,19 @@ class ShardHandlers:
     ) -> tuple[Floats, list[list[Rows]]]:
         """Parse the body of a push into its dense gradient values and its row gradients.
 
-        The row gradients are a nested list, indexed first by gradient and then by slice.
+        The row gradients are a nested list, indexed first by gradient and then by slice. If the push
+        has ranges, the values are only those.
         """
         body = request.body
         encoded = decoded is not None
         has_rows = bool(table.spec.rows) or any(counts)
+        if (used := request.message.ranges) is not None:
+            if has_rows or encoded or len(counts) != 1 or len(body) != 4 * ranges.count(used):
+                raise BadMessage(
+                    "a push with ranges must have their plain values, and nothing else"
+                )
+            ranges.split(used, [slice_.size for slice_ in slices])
+            return np.frombuffer(body, np.float32), []
         if not has_rows and not encoded:
             return self._body(request, slices, len(counts)), []
         size = len(counts) * (

@@ -25,6 +25,7 @@ from paramserver.rpc import (
 )
 from paramserver.shard import replies
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly, replayed_payloads
+from paramserver.shard.dense.ranges import split
 from paramserver.shard.handlers.base import ShardHandlers
 from paramserver.shard.messages import (
     Pull,
@@ -50,6 +51,10 @@ class PushHandlers(ShardHandlers):
             raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
         if message.is_delta and table.spec.rows:
             raise BadMessage(f"table {table.name!r} has sparse rows, so it takes no deltas")
+        if message.is_delta and message.ranges is not None:
+            raise BadMessage("a delta cannot have ranges")
+        if message.returned is not None:  # checked now, because a refused push must change nothing
+            split(message.returned, [slice_.size for slice_ in slices])
         gradient, rows = self._pushed(
             request, table, slices, [message.rows], decoded, sets_rows=message.sets_rows
         )
@@ -115,9 +120,11 @@ class PushHandlers(ShardHandlers):
         message = request.message
         if not message.return_weights or outcome.slices < len(slices):
             return Response(outcome)
-        if message.shadows:
+        if message.shadows and message.returned is None:
             return self._reply_with_shadows(request, table, slices, outcome)
-        versions, body = replies.weights_of(slices, None, uncommitted=False)
+        versions, body = replies.weights_of(
+            slices, None, uncommitted=False, ranges=message.returned
+        )
         try:
             request.require_room(body=body)
         except Overloaded:  # an error would make the worker send its push again

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Sequence
 from functools import cached_property, partial
+from itertools import islice
 
 import numpy as np
 
@@ -25,14 +26,17 @@ from paramserver.rpc import (
 )
 from paramserver.shard import replies
 from paramserver.shard.applier import Applier
+from paramserver.shard.dense.ranges import expand
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.handlers.base import ShardHandlers
 from paramserver.shard.messages import (
+    MAX_MISSING,
     PushSums,
     PushSumsReply,
     StageSums,
     StageSumsReply,
+    StepRate,
 )
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
@@ -149,6 +153,8 @@ class StepHandlers(ShardHandlers):
                 f"{what} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, contains NaN or infinity"
             )
+        if message.ranges is not None:
+            values = expand(values, message.ranges, sum([slice_.size for slice_ in slices]))
         # Only a body that takes up room in the transport may have to be copied out of it.
         size = 0 if message.staged or request.by_reference else size_class(len(request.body))
         body = HeldBody(self._bodies, size, request.keep().release)
@@ -189,6 +195,8 @@ class StepHandlers(ShardHandlers):
                 held=self._now() - arrived,
                 versions=versions,
                 squares=[s.square_of(step) for s in slices] if has_squares else [],
+                missing=() if is_ready else _missing(slices, step),
+                rate=_other_rate(slices, message) if closed else None,
             )
             return Response(outcome, weights)
 
@@ -210,3 +218,20 @@ class StepHandlers(ShardHandlers):
                 slices = unblocked_slices(table)
                 if slices:
                     self._advance(table, slices)
+
+
+def _missing(slices: Sequence[Slice], step: int) -> tuple[int, ...]:
+    """Return some microbatches of ``step`` that one of the slices is waiting for."""
+    for slice_ in slices:
+        if slice_.step == step and not slice_.sums.is_complete:
+            return tuple(islice(slice_.sums.missing(), MAX_MISSING))
+    return ()
+
+
+def _other_rate(slices: Sequence[Slice], message: PushSums) -> StepRate | None:
+    """Return the rate with which a push's step was applied, if it is known and not the push's own."""
+    for slice_ in slices:
+        rate = slice_.last_rate if slice_.step == message.step + 1 else None
+        if rate is not None and rate.learning_rate != message.learning_rate:
+            return rate
+    return None

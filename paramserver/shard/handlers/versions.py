@@ -86,7 +86,9 @@ class VersionHandlers(ShardHandlers):
         table, slices = self._find_versioned(request)
         if any(slice_.current is None for slice_ in slices):
             raise NotReady(f"table {table.name!r} {replies.why_unreadable(table, slices, None)}")
-        found, body = replies.weights_of(slices, request.message.version, uncommitted=True)
+        found, body = replies.weights_of(
+            slices, request.message.version, uncommitted=True, ranges=request.message.ranges
+        )
         is_kept = all(one.step == request.message.version for one in found)
         pulled = Response(PullReply(is_kept, found), body if is_kept else ())
 

@@ -107,11 +107,11 @@ class OutgoingBatch(NamedTuple):
         # The successor reports no progress while it decodes, and top-k data can grow a thousandfold.
         # So each element to decode is charged at least 4 bits.
         size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)
-        entries = len(self.message.dedup) + len(self.message.changes)
+        entries = len(self.message.dedup) + len(self.message.changes) + len(self.message.skips)
         step = self.message.update
         if isinstance(step, StepUpdate):
             size = size * STEP_CHARGE
-            entries = entries + len(step.encoded)
+            entries = entries + len(step.encoded) + len(step.used or ())
         if self.rows is not None:
             size = size + self.rows.nbytes
             entries = entries + len(self.rows.inline)
@@ -199,7 +199,8 @@ def _build(
     body = []
     entries = []
     weights = source.current if _needs_weights(batch) else None
-    if weights is not None:
+    is_idle = batch.prev_index is not None and 0 < count_updates(batch.changes) <= source.idle
+    if weights is not None and not is_idle:
         previous = source.previous[: _previous_needed(batch)]
         body = [weights.array, *source.share_state(), *(version.array for version in previous)]
     if batch.prev_index is None:
@@ -207,6 +208,8 @@ def _build(
     vectors, ranges = _vector_delta(source.vectors, batch)
     rows = _row_delta(source, issued) if body else None
     message = _to_message(local, batch, entries, len(body), source, vectors, rows)
+    if is_idle:
+        message = message._replace(is_idle=True)
     return OutgoingBatch(local, issued, message, [*body, *ranges], local.primary, weights, rows)
 
 
@@ -299,4 +302,5 @@ def _to_message(
         vectors,
         source.squares,
         None if rows is None else rows.describe(),
+        skips=source.skips if _needs_weights(batch) else (),
     )

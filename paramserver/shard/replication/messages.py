@@ -10,7 +10,7 @@ from pydantic import Field, Strict
 from paramserver.base import ChainOwner
 from paramserver.config import MAX_SLICES, RateValue
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
-from paramserver.shard.messages import Magnitude, Name, PullReply, Scale, SliceRef
+from paramserver.shard.messages import Magnitude, Name, PullReply, Ranges, Scale, Skips, SliceRef
 
 SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
@@ -169,6 +169,7 @@ class StepUpdate(NamedTuple):
     state_scale: Magnitude | None
     encoded: Annotated[list[EncodedSum], Field(max_length=MAX_ENCODED_PUSHES)]
     checksum: Annotated[str, Field(max_length=32)]
+    used: Ranges | None = None
 
 
 class SliceBatch(NamedTuple):
@@ -192,6 +193,9 @@ class SliceBatch(NamedTuple):
         rows: The changes of its rows, if the table has sparse tables and the payload has weights.
         update: If given, this BSP step or these deltas are the only updates among the changes. The
             payload is then the pushes or their sum, instead of the weights.
+        skips: See `paramserver.shard.slice.Slice`; valid if the batch is a snapshot or has updates.
+        is_idle: True if the updates among the changes have left the weights and the optimizer state as
+            they were, so that the payload lacks them.
     """
 
     slice: int
@@ -207,6 +211,8 @@ class SliceBatch(NamedTuple):
     squares: tuple[Magnitude, ...] = ()
     rows: RowsBatch | None = None
     update: StepUpdate | DeltaUpdates | None = None
+    skips: Skips = ()
+    is_idle: bool = False
 
 
 @message(2200)

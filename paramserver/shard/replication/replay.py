@@ -25,9 +25,11 @@ import numpy as np
 from paramserver.base import Floats, PeerId, Span
 from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory
+from paramserver.shard.dense import ranges
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.dense.update_ops import Change, delta_change, update_ops
 from paramserver.shard.jobs import Job, Runners, checksum_of
+from paramserver.shard.messages import Skips
 from paramserver.shard.replication.messages import (
     AppliedDelta,
     DedupEntry,
@@ -73,6 +75,8 @@ def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | Delt
     ):
         raise BadMessage(f"the update in a batch for slice {index} does not match the batch")
     size = table.bounds[index + 1] - table.bounds[index]
+    if isinstance(update, StepUpdate) and update.used is not None:
+        ranges.split(update.used, [size])
     if table.codec is None or not update.encoded:
         return size
     included = [push for push in update.encoded if isinstance(push, AppliedDelta) or not push.token]
@@ -126,6 +130,7 @@ class UpdateReplay:
         source: The result of `gather_pushes`.
         old: The slice's weights and optimizer state before the update.
         new: Receives the weights and optimizer state after the update.
+        skips: The slice's skips before the update.
     """
 
     table: ShardTable
@@ -134,6 +139,7 @@ class UpdateReplay:
     source: LastUpdate
     old: Sequence[Floats]
     new: Sequence[Floats]
+    skips: Skips = ()
 
     def run(self, runners: Runners, codec: CodecRunner) -> bool:
         """Compute the update, and return True if the result matches the primary's checksum.
@@ -161,6 +167,8 @@ class UpdateReplay:
         slice_.bounded = True  # the old state is only read, so it needs no backup
         change = Change(slice_, gradient, step.scale, 0.0, self.new[0], None, *step[1:4])
         change.new_state = tuple(self.new[1:])
+        change.used = step.used
+        slice_.skips = self.skips
         Job(update_ops(self.table, [change])).run(runners)
 
     def _add_up(self, sums: Sequence[EncodedSum], codec: CodecRunner) -> Floats:

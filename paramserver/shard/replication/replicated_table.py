@@ -13,6 +13,7 @@ from paramserver.base import Clock, Floats, PeerId
 from paramserver.cluster import ChangeBatch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
+from paramserver.shard.dense import ranges
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.messages import SliceRef
@@ -266,12 +267,17 @@ class ReplicatedTable:
                 f"a batch from index {prev_index} to {batch.last_index} has "
                 f"{len(batch.changes)} changes"
             )
+        size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
+        if not ranges.are_valid(batch.skips, size, batch.n):
+            raise BadMessage(f"the skips in a batch do not fit slice {self.name}/{batch.slice}")
+        if batch.is_idle and (batch.arrays or batch.update or batch.prev_index is None):
+            raise BadMessage(f"an idle batch would replace slice {self.name}/{batch.slice}")
         if batch.update is not None:
             return 1, payload_size(self.layout, batch, batch.update)
         count = batch.arrays
         if batch.vectors is not None:
             count += sum(vector.included for vector in batch.vectors.vectors)
-        return count, self._bounds[batch.slice + 1] - self._bounds[batch.slice]
+        return count, size
 
     def plan_replays(
         self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
@@ -294,7 +300,8 @@ class ReplicatedTable:
             if local.backup.current is not None and source is not None:
                 old = [local.backup.current.array, *local.backup.share_state()]
                 new = [self._copies.empty(array.size) for array in old]
-                replays.append(UpdateReplay(self.layout, batch.slice, before, source, old, new))
+                replay = self.layout, batch.slice, before, source, old, new, local.backup.skips
+                replays.append(UpdateReplay(*replay))
         return replays
 
     def backup_at(self, ref: SliceRef) -> SliceState:
@@ -452,6 +459,8 @@ class ReplicatedTable:
         is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
+        if batch.is_idle and local.backup.current is None:
+            raise Rejected(f"slice {self.name}/{batch.slice} needs its weights")
         applied = None
         if batch.update is not None and is_new:
             if replayed is None:

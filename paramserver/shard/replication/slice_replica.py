@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from paramserver.base import Floats, PeerId
 from paramserver.cluster import Position, Replica, ReplicaRole
@@ -44,7 +44,7 @@ class SliceReplica:
         return self.primary or self.backup
 
     def apply(
-        self, batch: SliceBatch, new_changes: Iterable[Change], body: Sequence[Floats], states: int
+        self, batch: SliceBatch, new_changes: Sequence[Change], body: Sequence[Floats], states: int
     ) -> None:
         """Apply a batch from the predecessor to the backup.
 
@@ -68,7 +68,13 @@ class SliceReplica:
                     previous.append(own)
             backup.install(arrays[: 1 + states], batch.n, batch.step)
             backup.previous = previous
+        if batch.is_idle:
+            for entry in new_changes:
+                if entry is None or entry.kind is EntryKind.PUSH:
+                    backup.count_idle_update(is_step=entry is None)
+        if arrays or batch.is_idle:
             backup.squares = batch.squares
+            backup.skips = batch.skips
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):

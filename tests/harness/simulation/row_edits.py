@@ -176,7 +176,7 @@ class _Clients:
                 raise InvariantViolation(f"a slice has {version.n} of {self._acknowledged} updates")
 
 
-async def _wait_for_backups(world: DurableCluster) -> None:
+async def wait_for_backups(world: DurableCluster) -> None:
     """Wait until the table can survive the loss of any one shard."""
     view = (await world.cluster.host.running()).view
     while True:
@@ -190,6 +190,16 @@ async def _wait_for_backups(world: DurableCluster) -> None:
             and not any(c.in_transition for c in chains)
         ):
             return
+
+
+async def inject_faults(world: DurableCluster, kinds: tuple[str, ...]) -> None:
+    """Let `FAULTS` hit random chains of `TABLE`, and wait after each until it has recovered."""
+    for kind in kinds:
+        await wait_for_backups(world)
+        await asyncio.sleep(world.loop.random.uniform(0, 0.7))
+        await _inject(world, kind)
+    await asyncio.sleep(0.7)
+    await wait_for_backups(world)
 
 
 async def _inject(world: DurableCluster, kind: str) -> None:
@@ -238,12 +248,7 @@ async def run_row_edit_scenario(
             await table.checkpoint()
 
     async def disturb() -> None:
-        for kind in scenario.faults:
-            await _wait_for_backups(world)
-            await asyncio.sleep(loop.random.uniform(0, 0.7))
-            await _inject(world, kind)
-        await asyncio.sleep(0.7)
-        await _wait_for_backups(world)
+        await inject_faults(world, scenario.faults)
         clients.finishing = True
 
     async def use_restored() -> None:
@@ -260,6 +265,6 @@ async def run_row_edit_scenario(
         if scenario.restores:
             world.kill(world.up)
             world.start_shards(REPLICAS)
-            await _wait_for_backups(world)
+            await wait_for_backups(world)
             await loop.create_task(use_restored(), context=world.process.context.copy())
     await world.close()

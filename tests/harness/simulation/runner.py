@@ -57,6 +57,7 @@ from tests.harness.simulation.slow_network import ShadowChecker, generate_slow_n
 from tests.harness.simulation.spares import chosen_spares, random_spares
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
+from tests.harness.simulation.tensors import TensorScenario, run_tensor_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 from tests.harness.simulation.versioned import VersionedScenario, run_versioned_scenario
@@ -121,15 +122,17 @@ def simulate(
     shards have one. With ``slow_network``, the run has compressed gradients. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``library``,
-    clients publish and pull versions, or with ``rows`` they set, delete and scan rows. With
-    ``takeover``, daemons keep a run on its hosts. With ``deltas``, the run's workers push deltas in SSP
-    or ASP.
+    clients publish and pull versions, or with ``rows`` they set, delete and scan rows, or with
+    ``durable`` they push and pull some tensors. With ``takeover``, daemons keep a run on its hosts.
+    With ``deltas``, the run's workers push deltas in SSP or ASP.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
     generate = DetachedScenario.generate if detached else generate_scenario
     scenario = (
-        DurableScenario.generate(seed, rows=rows)
+        TensorScenario.generate(seed)
+        if library and durable
+        else DurableScenario.generate(seed, rows=rows)
         if durable
         else TakeoverScenario.generate(seed)
         if takeover
@@ -156,6 +159,7 @@ def simulate_scenario(
     scenario: Scenario
     | DurableScenario
     | RowEditScenario
+    | TensorScenario
     | VersionedScenario
     | DiskScenario
     | DetachedScenario
@@ -217,6 +221,8 @@ def simulate_scenario(
                 if isinstance(scenario, DurableScenario)
                 else run_row_edit_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, RowEditScenario)
+                else run_tensor_scenario(scenario, loop, trace, events)
+                if isinstance(scenario, TensorScenario)
                 else run_versioned_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, VersionedScenario)
                 else run_lost_state_scenario(scenario, loop, trace, events)

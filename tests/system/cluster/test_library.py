@@ -199,7 +199,7 @@ def test_a_short_timeout_does_not_blame_a_healthy_shard(shard: str, client: Sync
     client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
     with paramserver.connect_sync(shard, timeout=0.8) as impatient:  # the long poll is 1 s
         table = impatient.open_table("t")
-        with pytest.raises(DeadlineExceeded, match="step 0 .* missing microbatches"):
+        with pytest.raises(DeadlineExceeded, match="step 0 .* missing microbatch 1:"):
             table.push_microbatch([0, 2.0], step=0, microbatch=0)
         with pytest.raises(DeadlineExceeded, match="'t' .* step 1"):
             table.pull(step=1)

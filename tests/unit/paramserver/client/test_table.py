@@ -37,7 +37,7 @@ class Shard:
                 True, [SliceVersion(chain_version, 3, 3) for _, chain_version in message.slices]
             )
         await elapse(min(message.wait, LONG_POLL))
-        return PushSumsReply(False, message.step, 0, message.wait, [], [])
+        return PushSumsReply(False, message.step, 0, message.wait, [], [], missing=(1,))
 
 
 def table(shard: Any) -> TableClient:
@@ -65,7 +65,7 @@ def test_client_keeps_no_reference_to_pulled_weights() -> None:
 def test_microbatch_of_an_incomplete_step_times_out() -> None:
     async def push() -> float:
         began = asyncio.get_running_loop().time()
-        with pytest.raises(DeadlineExceeded, match="missing microbatches"):
+        with pytest.raises(DeadlineExceeded, match="missing microbatch 1: .*examples=0"):
             await table(Shard()).push_microbatch(np.ones(SIZE), step=3, microbatch=0)
         return asyncio.get_running_loop().time() - began
 
