@@ -213,7 +213,7 @@ async def test_a_writers_credential_suffices_for_compression(tmp_path: Path) -> 
 async def test_a_table_from_before_compression_still_takes_deltas() -> None:
     async with two_shards(hosts=2) as (_, client):
         older = TableSpec(size=SIZE, min_slice_bytes=4096)
-        await client._create_or_roll_back("w", older, ZEROS, exist_ok=False)
+        await client._create_or_roll_back("w", older, ZEROS, exist_ok=False, any_rate=False)
         table = await create(client)
         await table.pull()
         await table.push_delta(np.arange(SIZE))
