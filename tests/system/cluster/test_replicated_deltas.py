@@ -41,7 +41,9 @@ async def test_chain_of_three_gets_the_deltas_and_survives_two_failovers(
     ):
         shards = running.peers
         await until(lambda: all(len(s.coordinator.members.current) > REPLICAS for s in shards))
-        first = await client._create_or_roll_back("t", spec, weights.astype("f4"), exist_ok=False)
+        first = await client._create_or_roll_back(
+            "t", spec, weights.astype("f4"), exist_ok=False, any_rate=False
+        )
         tables = [WorkerTable(one.router, one.me) for one in (first, await client.open_table("t"))]
         for table in tables:
             table.use_compression()
