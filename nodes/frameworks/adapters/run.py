@@ -87,4 +87,4 @@ class AdapterRun(TorchRun):
 
     def synchronize(self) -> None:
         """Give workers with local steps one model, before the library evaluates or saves it."""
-        self._merge(in_step=self._context.in_step)
+        self._kind.merge(in_step=self._context.in_step)

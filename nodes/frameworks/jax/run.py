@@ -105,7 +105,7 @@ class JaxRun(Run):
         self._backend = backend
         self._root = jax.random.key(0)
         super().__init__(backend, _OPTIONS, seed=seed, max_microbatch_size=max_microbatch_size)
-        if self._local_steps:  # each worker has an optimizer of its own
+        if self._script.takes_local_steps:  # each worker has an optimizer of its own
             trees = [k for k, v in self.state.items() if any(map(np.ndim, jax.tree.leaves(v)))]
             self._script.main.private |= {f"run.state.{name}" for name in trees}
 

@@ -20,17 +20,18 @@ from nodes.frameworks.data import (
 )
 from nodes.frameworks.group import Place
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
-from nodes.frameworks.loop.checks.drift import is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
-from nodes.frameworks.loop.local_steps import LocalSgd
+from nodes.frameworks.loop.local_steps import LocalLoop, LocalSgd
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.loop.step.batch import Batch
+from nodes.frameworks.loop.step.batch import Batch, NewLoop
 from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.kind import StepKind
 from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
+from nodes.frameworks.loop.step.synchronous import SynchronousLoop, SynchronousSteps
 from nodes.frameworks.state import Placement
 from nodes.frameworks.worker.torchrun import launched_ranks, refuse_ranks
 from paramserver.base import to_scalar
@@ -137,7 +138,7 @@ class Run:
         )
         self._script = script
         self._context = StepContext(script, backend, options, phase, splitter)
-        self._local_steps = LocalSgd(self._context) if script.takes_local_steps else None
+        self._kind, self._new_loop = _choose_kind(self._context)
         self._evaluation = SharedEvaluation(script)
         self._reader = DataReader(self._context)
         self._epochs_left = 1
@@ -198,7 +199,7 @@ class Run:
         Raises:
             UserError: The run takes local steps, in which no worker has the others' outputs.
         """
-        if self._local_steps:
+        if self._script.takes_local_steps:
             raise UserError(
                 "with local steps, batch.outputs would have only one worker's share: pass a metric "
                 "to run.log() and read batch.metrics, or compute predictions with run.evaluate()"
@@ -263,7 +264,7 @@ class Run:
         if not self._context.in_step:
             raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
         examples = split_batch(batch, self._script.framework)
-        return Batch(self._context, examples, self._local_steps, compares_content=True)
+        return Batch(self._context, examples, self._new_loop, compares_content=True)
 
     def broadcast[T](self, value: T) -> T:
         """Return a copy of the main worker's value in every worker. All of them must call this method.
@@ -325,13 +326,10 @@ class Run:
         output is too large for its part of a collective.
         """
         self._context.require_whole_step("run.evaluate()")
-        self._merge(in_step=self._context.in_step)
+        self._kind.prepare_evaluation()
         script = self._script
         indices = range(0)
         is_shared = True
-        if not self._local_steps:  # a score must not mix two models
-            script.compare(always=len(script.loops) == 1)
-            script.share_statistics()  # even if that check was skipped to save time
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
         max_bytes = None if sends_all else MAX_EVALUATED_BYTES // limit
 
@@ -384,7 +382,7 @@ class Run:
             if script.joining is not None and loop.index != END:
                 Newcomer(script, script.joining, loop).choose_epoch()
             while loop.index < len(values):
-                self._merge()
+                self._kind.merge()
                 self._enter(loop, "epoch_start")
                 script.mark((*loop.position, loop.index), opens_epoch=True)
                 script.seed(script.iteration)
@@ -397,7 +395,7 @@ class Run:
                     script.main.note_hidden_code()
                     self._end_epoch()
                 self._context.require_whole_step("the next epoch")
-                self._merge()
+                self._kind.merge()
                 script.main.share_state()
                 script.advance(loop)
             if script.is_catching_up and loop.index != END:  # a finished run is resumed
@@ -411,7 +409,7 @@ class Run:
         first = 0
         self._context.require_whole_step("run.steps()")
         self._context.splitter.accumulate = accumulate
-        self._merge()
+        self._kind.merge()
         if isinstance(data, range):
             data, first = _extend_to_zero(data[start:])
             start = 0
@@ -423,7 +421,7 @@ class Run:
                 loop.stop = script.rehearsal.cut(loop.position, first + start, "steps")
             # A loop of one step has no other boundary, and local steps may have left out the others.
             is_short = self._is_near_end(_count_steps(data, accumulate), first + start)
-            if script.is_catching_up or self._local_steps or is_short:
+            if script.is_catching_up or self._kind.skips_boundaries or is_short:
                 self._enter(loop, "loop_end" if is_short else "step")
             if loop.index:  # the run's position counts, not that of the script's own checkpoint
                 start = 0
@@ -437,23 +435,16 @@ class Run:
                 try:
                     yield from self._take_steps(loop, loop.source, until)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
-                    if (
-                        self._local_steps
-                        and not self._context.in_microbatches
-                        and loop in script.loops
-                    ):
-                        self._local_steps.merge_quietly()
+                    if not self._context.in_microbatches and loop in script.loops:
+                        self._kind.merge_quietly()
                     if len(loop.position) == 1 and loop in script.loops:
                         self._end_epoch()
                     raise
-            self._merge()
+            self._kind.merge()
             loop.can_grow = isinstance(data, range)
             if len(loop.position) == 1:
                 self._end_epoch()
-            if not self._local_steps:
-                script.compare(always=self._epochs_left == 1)
-            elif self._epochs_left == 1:
-                self._local_steps.compare()
+            self._kind.check_loop(is_last=self._epochs_left == 1)
             if len(loop.position) == 1:
                 script.main.share_state()
 
@@ -486,6 +477,12 @@ class Run:
         script = self._script
         started = time.monotonic()
         self._report_length(loop, source)
+
+        def is_end() -> bool:
+            return (
+                loop.index == loop.length or self._is_near_end(loop.length, loop.index) or until()
+            )
+
         while loop.index < loop.stop and not until():
             drawn = source.next()
             if drawn is None:
@@ -493,27 +490,24 @@ class Run:
             self._context.begin_step()
             script.main.begin_step()
             script.seed(script.iteration)
-            if self._local_steps:
-                self._local_steps.begin_step()
+            self._kind.begin_step()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
             try:
                 if isinstance(drawn, int):
                     yield drawn
                 else:
-                    yield Batch(self._context, drawn, self._local_steps, compares_content=compares)
+                    yield Batch(self._context, drawn, self._new_loop, compares_content=compares)
             finally:
                 script.main.end_step()
                 self._end_step()
             self._context.require_whole_step("the next step")
             script.advance(loop)
-            self._check_after_step()
-            if self._local_steps:
-                is_end = loop.index == loop.length or self._is_near_end(loop.length, loop.index)
-                if not (is_end or until() or self._local_steps.end_step()):
-                    continue
-                self._merge()
-                script.main.share_state()
-            self._pass_boundary(loop, until, time.monotonic() - started)
+            admits = self._context.passes > 0 and script.has_newcomers
+            self._kind.check_step(admits=admits)
+            if admits:  # the newcomers that are still here have passed
+                script.admit()
+            if self._kind.reach_boundary(is_end):
+                self._pass_boundary(loop, until, time.monotonic() - started)
 
     def _pass_boundary(self, loop: Loop, until: Callable[[], bool], seconds: float) -> None:
         """Pass the boundary after a step of a loop that has lasted ``seconds``.
@@ -542,18 +536,6 @@ class Run:
             return False
         return length - index == 1
 
-    def _check_after_step(self) -> None:
-        """Compare the workers' state if that is due, and admit the newcomers that are still here."""
-        script = self._script
-        admits = self._context.passes > 0 and script.has_newcomers
-        if not self._local_steps and (admits or is_due(self.step)):
-            script.compare(always=admits)
-            script.main.share_state()
-        elif not self._local_steps:
-            script.main.step_barrier()
-        if admits:
-            script.admit()
-
     def _end_step(self) -> None:
         progress = self._script.progress
         summary = self._context.end_step()
@@ -564,14 +546,7 @@ class Run:
                 if name == "loss" or math.isfinite(value):
                     weight = summary.weights.get(name, summary.examples)
                     add_metrics(progress.epoch_sums, {name: value}, weight)
-            if self._local_steps:
-                summary = summary._replace(local=self._local_steps.pop_work())
-            self._script.group.report_step(summary)
-
-    def _merge(self, *, in_step: bool = False) -> None:
-        """With local steps, give all workers the same model; see `LocalSgd.merge`."""
-        if self._local_steps:
-            self._local_steps.merge(in_step=in_step)
+            self._script.group.report_step(summary._replace(local=self._kind.pop_work()))
 
     def _end_epoch(self) -> None:
         if self._context.in_microbatches:  # the script has failed, and the others finish the epoch
@@ -581,6 +556,14 @@ class Run:
             progress.epochs += 1
             self._script.group.report_epoch(progress.epochs, means_of(progress.epoch_sums))
             progress.epoch_sums = {}
+
+
+def _choose_kind(context: StepContext) -> tuple[StepKind, NewLoop]:
+    """Return the run's kind of step, and the loop over microbatches that belongs to it."""
+    if not context.script.takes_local_steps:
+        return SynchronousSteps(context), SynchronousLoop
+    steps = LocalSgd(context)
+    return steps, partial(LocalLoop, steps)
 
 
 def _count_steps(data: Iterable[Any], accumulate: int) -> int | None:

@@ -86,8 +86,8 @@ class TorchRun(Run):
         )
         self._backend = backend
         _contexts.add(self._context)
-        if self._local_steps:
-            _local_runs[self._local_steps] = backend
+        if isinstance(self._kind, LocalSgd):
+            _local_runs[self._kind] = backend
             torch.nn.Module.train = _set_mode
 
     def backward(

@@ -11,9 +11,8 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from nodes.frameworks.loop.local_steps import agreement, notes, steps
+from nodes.frameworks.loop.local_steps import LocalSgd, agreement, exchanges, loop, notes
 from nodes.frameworks.loop.local_steps.schedule import Timing
-from nodes.frameworks.loop.step import batch as batches
 from nodes.frameworks.settings import load_script_config
 from paramserver.errors import Diverged, UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
@@ -334,7 +333,7 @@ def test_a_fault_in_one_fragment_starts_one_test_and_stays_out_of_the_mean(
             model.weights[0] += 1e6 * (name == "b" and run.step > 4)
         return model.weights
 
-    with mock.patch.object(batches, "compare_devices", wraps=batches.compare_devices) as test:
+    with mock.patch.object(loop, "compare_devices", wraps=loop.compare_devices) as test:
         assert_all_have(three_workers(tmp_path).run(script), np.full(SIZE, -3.0), 0.3)
     assert (test.call_count, caplog.text.count("were lost with b")) == (3, 1)
 
@@ -496,12 +495,12 @@ def test_the_workers_agree_on_an_automatic_cycle_and_begin_anew_after_a_join(
 
     def script(_: str) -> list[int]:
         run = NumpyRun(Model(64))
-        assert run._local_steps is not None
+        assert isinstance(run._kind, LocalSgd)
         cycles = []
         for step in run.steps(1000):
             for x in run.split(np.ones((6, 64))):
                 run.backward(0.0, x.mean(0))
-            cycles.append(run._local_steps._schedule.cycle.steps)
+            cycles.append(run._kind.exchanges.schedule.cycle.steps)
             if step == 69:
                 break
         return cycles
@@ -509,7 +508,7 @@ def test_the_workers_agree_on_an_automatic_cycle_and_begin_anew_after_a_join(
     threads = Threads(tmp_path, b=("prepare", 1), c=("step", 3))
     threads.take_local_steps("train.local_steps=auto")
     threads.workers["a"].wanted_boundaries = {40}
-    with mock.patch.object(steps, "common_timing", common_timing):
+    with mock.patch.object(exchanges, "common_timing", common_timing):
         a, b, c = (worker.result() for worker in threads.run(script).values())
     assert a == b
     assert a[-len(c) :] == c
