@@ -3,8 +3,9 @@
 An exception in the body of ``for x in batch:`` unwinds the script, and the loop cannot catch it. So the
 loop leaves a note of what it is computing, which the worker's process reads once the script has failed.
 The worker reports a `SizeLimit` to the driver, and starts its script again: with half that size or,
-if its microbatches are fixed, with its partial sums on the host. The driver repeats all limits in its
-replies, so they outlive the worker's process under any launcher.
+if its microbatches are fixed, with its partial sums on the host. A worker with local steps first moves
+its copy of the weights there. The driver repeats all limits in its replies, so they outlive the
+worker's process under any launcher.
 """
 
 from __future__ import annotations
@@ -44,12 +45,14 @@ class MemoryLimits:
         found: The limits that the driver has collected. The peer's thread replaces the sequence.
         saved: The limits in the state from which this worker has started, which a resume keeps.
         diagnose: Says what follows if the current microbatch does not fit; None outside of one.
+        move_base: Says what follows any lack of memory while the base of local steps is on the device.
     """
 
     def __init__(self) -> None:
         self.found: Sequence[SizeLimit] = ()
         self.saved: Sequence[SizeLimit] = ()
         self.diagnose: Callable[[], Shortage] | None = None
+        self.move_base: Callable[[], Shortage] | None = None
 
     def latest(self) -> list[SizeLimit]:
         """Return the latest limit of each worker that has one."""

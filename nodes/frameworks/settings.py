@@ -36,6 +36,9 @@ They are never restored from a checkpoint, so that only the user's own options c
 LOCAL_STEPS_CODEC = "int4"
 """The default compression with local steps, whose error is far below the noise of those steps."""
 
+OR_SYNCHRONOUS = "or take synchronous steps, with --local-steps 1"
+"""The last remedy in the message of whatever only local steps refuse."""
+
 CheckName = Literal["admission", "repeat", "split", "drift"]
 """A check that `ScriptConfig.warn_only` can turn into a warning."""
 

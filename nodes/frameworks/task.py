@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import paramserver.checkpoint
 from nodes.frameworks.description import Description
-from nodes.frameworks.settings import ScriptConfig, script_fingerprint
+from nodes.frameworks.settings import OR_SYNCHRONOUS, ScriptConfig, script_fingerprint
 from nodes.frameworks.state import export_model
 from paramserver.base import run_loop
 from paramserver.checkpoint import STATE_FILE
@@ -100,7 +100,10 @@ class ScriptTask:
                 f"pass microbatches={fixed} in the script, or start a new run without --microbatches"
             )
         if script.rows and settings.takes_local_steps:
-            raise UserError(f"local steps cannot train the sparse table {min(script.rows)}")
+            raise UserError(
+                f"local steps cannot train the sparse table {min(script.rows)}: use a dense "
+                f"embedding, {OR_SYNCHRONOUS}"
+            )
         microbatches = fixed or microbatches or workers
         return ScriptRunSpec(
             name=name,

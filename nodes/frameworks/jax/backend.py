@@ -32,6 +32,7 @@ from nodes.frameworks.loop import (
     ModelTensors,
     Precision,
 )
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import Variables, contents, discover
 from nodes.frameworks.state.trees import is_kind, package_of
 from paramserver.errors import UserError
@@ -151,7 +152,8 @@ class JaxBackend(FrameworkBackend):
         tensors = ModelTensors()
         if not trained:
             raise UserError(
-                "local steps need the parameters in run.state.params, or in an NNX module"
+                "local steps need the parameters in run.state.params or in an NNX module: put them "
+                f"there, {OR_SYNCHRONOUS}"
             )
         for name, leaf in named_leaves(self._tree).items():
             value = value_of(leaf)

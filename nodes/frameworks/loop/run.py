@@ -32,6 +32,7 @@ from nodes.frameworks.loop.step.kind import StepKind
 from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.loop.step.synchronous import SynchronousLoop, SynchronousSteps
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import Placement
 from nodes.frameworks.worker.torchrun import launched_ranks, refuse_ranks
 from paramserver.base import to_scalar
@@ -202,7 +203,8 @@ class Run:
         if self._script.takes_local_steps:
             raise UserError(
                 "with local steps, batch.outputs would have only one worker's share: pass a metric "
-                "to run.log() and read batch.metrics, or compute predictions with run.evaluate()"
+                "to run.log() and read batch.metrics, compute predictions with run.evaluate(), "
+                f"{OR_SYNCHRONOUS}, which can also carry a hidden state"
             )
         self._set_output(value)
 

@@ -17,6 +17,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.memory import find_memory_error
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import devices, internals
@@ -322,7 +323,8 @@ class TorchBackend(FrameworkBackend):
                 tensors[name] = parameter, "trained" if is_trained else "parameter"
             elif parameter.requires_grad:
                 raise UserError(
-                    f"local steps cannot train {name}, a {type(parameter).__name__}: freeze it"
+                    f"local steps cannot train {name}, a {type(parameter).__name__}: freeze it, "
+                    f"{OR_SYNCHRONOUS}"
                 )
             else:
                 parts = Packer(TORCH).leaves(parameter, name)

@@ -274,8 +274,9 @@ class _Process:
             failure = find_memory_error(error)
             if failure is None:
                 return None
-            if self._worker.memory.diagnose is not None:
-                shortage = self._worker.memory.diagnose()
+            memory = self._worker.memory
+            if diagnose := memory.move_base or memory.diagnose:
+                shortage = diagnose()
                 end = ScriptEnd(ModelTooLarge.exit_code, shortage.message)
                 return end._replace(cause=ModelTooLarge.__name__, size_limit=shortage.limit)
             quoted = textwrap.shorten(str(failure) or type(failure).__name__, MAX_QUOTED_CHARS)

@@ -32,6 +32,26 @@ for _ in run.epochs(1_000_000):
     if 8 in batch.outputs:
         break
 """
+NO_ROOM_FOR_THE_BASE = """
+import numpy as np
+from nodes.frameworks.loop import DeviceArrays
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+class Device(DeviceArrays):
+    has_base = False
+
+    def read(self, tensor, span):
+        Device.has_base = True
+        return super().read(tensor, span)
+
+run = NumpyRun(Model(1))
+run._backend.arrays = lambda on_host: DeviceArrays() if on_host else Device()
+for batch in run.steps([np.arange(16.0)[:, None]] * 8):
+    for x in batch:
+        run.backward(x.mean(), x.mean(0))
+    if Device.has_base:
+        raise MemoryError  # as in optimizer.step()
+"""
 
 
 def train(home: Path, command: str) -> tuple[int, dict[str, Any], str]:
@@ -66,6 +86,13 @@ def test_remaining_member_takes_over_a_long_microbatch_without_failing(tmp_path:
     assert np.load(tmp_path / "weights.npy") == EXPECTED
     assert output.count("max_microbatch_size=") == 1
     assert [event["metrics"]["loss"] for event in events(tmp_path, "epoch")] == [31.5, 31.5]
+
+
+def test_a_later_lack_of_memory_moves_the_base_of_local_steps_to_the_host(tmp_path: Path) -> None:
+    (tmp_path / "base.py").write_text(NO_ROOM_FOR_THE_BASE)
+    code, result, output = train(tmp_path, "--workers 2 --local-steps 2 base.py")
+    assert (code, result["steps"], result["turned_away"]) == (0, 8, {})
+    assert "copy of the trained weights on the host" in output
 
 
 @pytest.mark.long

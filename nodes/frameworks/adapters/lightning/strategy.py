@@ -21,6 +21,7 @@ from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.fit import Fit
 from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state.trees import is_kind
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
@@ -179,7 +180,7 @@ class _Hooks:
         if internals.validates_by_time(trainer):
             yield "a time as val_check_interval: pass a number of batches"
         if settings is not None and settings.takes_local_steps:
-            yield "--local-steps: write the loop with paramserver.torch"
+            yield f"--local-steps: write the loop with paramserver.torch, {OR_SYNCHRONOUS}"
         for callback in trainer.callbacks:
             if is_kind(callback, *REFUSED_CALLBACKS):
                 yield f"{type(callback).__name__}, whose changes a joining worker would miss"

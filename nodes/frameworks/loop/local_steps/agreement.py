@@ -20,6 +20,7 @@ from numpy.linalg import norm
 from nodes.frameworks.loop.checks.distance import TensorDistance, distance_between
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
 from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import NUMPY, decode, encode
 from paramserver.errors import UserError
 from paramserver.scheduler import MAX_UNEXPLAINED
@@ -192,5 +193,6 @@ class ModelReplica:
                 if norm(read(state) - weights) < MAX_COPY_DISTANCE * norm(weights):
                     raise UserError(
                         f"{name} is a copy of the weights, which would undo each merge of local "
-                        "steps: use float32 parameters, and an optimizer that updates them directly"
+                        "steps: use float32 parameters and an optimizer that updates them directly, "
+                        f"{OR_SYNCHRONOUS}"
                     )

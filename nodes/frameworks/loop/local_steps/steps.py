@@ -23,7 +23,8 @@ from nodes.frameworks.loop.local_steps.exchanges import Exchanges, Stretch
 from nodes.frameworks.loop.local_steps.stream import WeightStream
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.kind import StepKind
-from nodes.frameworks.memory import find_memory_error
+from nodes.frameworks.memory import Shortage, find_memory_error
+from nodes.frameworks.messages import SizeLimit
 from paramserver.config import MIN_LOCAL_STEPS
 from paramserver.errors import ParamserverError
 
@@ -104,10 +105,14 @@ class LocalSgd(StepKind):
         has_run_out = script.memory.limit_of(script.group.name, script.kind) is not None
         if self.exchanges.merge_seconds is not None and not has_run_out:
             try:
-                return WeightStream(backend, backend.arrays(on_host=False), names)
+                stream = WeightStream(backend, backend.arrays(on_host=False), names)
             except Exception as error:
                 if find_memory_error(error) is None:
                     raise
+            else:
+                # Memory is free at this moment. A lack of it shows later, as in the optimizer's step.
+                script.memory.move_base = self._describe_shortage
+                return stream
         if self.exchanges.merge_seconds is not None:
             self._context.warn_once(
                 "base on the host",
@@ -115,6 +120,16 @@ class LocalSgd(StepKind):
                 "on its device, so it keeps that copy on the host, which slows local steps down",
             )
         return WeightStream(backend, backend.arrays(on_host=True), names)
+
+    def _describe_shortage(self) -> Shortage:
+        """Return a limit that restricts no size. A worker with any limit has its base on the host."""
+        script = self._script
+        step = script.progress.steps
+        return Shortage(
+            f"out of memory by step {step}, so it starts again, and keeps its float32 copy of the "
+            "trained weights on the host",
+            SizeLimit(script.group.name, script.kind, None, step),
+        )
 
     def note_thawed(self, stream: WeightStream) -> None:
         """Ask for a merge if the script has begun to train a parameter that is not in the stream.
@@ -188,6 +203,7 @@ class LocalSgd(StepKind):
             self._average_unequal(stretch.stream.names)
             self.exchanges.merge_seconds = time.monotonic() - began
             self.exchanges.report()
+            self._script.memory.move_base = None
         elif self._may_differ:
             self._average_unequal(())
         # The rest of the step may apply each worker's own gradient, as in optimizer.step().
@@ -197,10 +213,13 @@ class LocalSgd(StepKind):
 
     def merge_quietly(self) -> None:
         """See `StepKind.merge_quietly`."""
+        memory = self._script.memory
+        move_base = memory.move_base  # the script may be leaving its loop for a lack of memory
         try:
             self.merge()
         except (ParamserverError, SystemExit) as error:
             self._script.deferred_error = error
+        memory.move_base = move_base
 
     def _average_unequal(self, streamed: Sequence[str]) -> None:
         """Average the other tensors that differ, and remember those that training may depend on."""

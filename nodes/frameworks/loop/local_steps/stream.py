@@ -30,6 +30,7 @@ import numpy as np
 from nodes.frameworks.loop.arrays import DeviceArrays
 from nodes.frameworks.loop.backend import FrameworkBackend
 from nodes.frameworks.loop.local_steps.quantization import dequantize, quantize
+from nodes.frameworks.settings import OR_SYNCHRONOUS
 from paramserver.base import Span
 from paramserver.client import Distances
 from paramserver.errors import UserError
@@ -116,7 +117,8 @@ class WeightStream:
         for name, shape in self._shapes.items():
             if name not in tensors or tensors[name][0].shape != shape:
                 raise UserError(
-                    f"with local steps, remove or resize {name} outside a loop over steps"
+                    f"with local steps, remove or resize {name} outside a loop over steps, "
+                    f"{OR_SYNCHRONOUS}"
                 )
         return _FlatTensors(self._arrays, [tensors[name][0] for name in self.names])
 

@@ -224,7 +224,9 @@ def test_outputs_are_refused(tmp_path: Path) -> None:
             for x in batch:
                 run.output(x)
 
-    with pytest.raises(UserError, match=r"local steps, batch\.outputs .* run\.log"):
+    with pytest.raises(
+        UserError, match=r"local steps, batch\.outputs .* run\.log.*--local-steps 1"
+    ):
         three_workers(tmp_path).run(script)["a"].result()
 
 
