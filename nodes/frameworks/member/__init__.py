@@ -3,7 +3,8 @@
 - `interface` has the values that a member exchanges with its script, and the `StateStore`.
 - `role` joins a run from a peer. Start reading there.
 - `joining` fetches a worker's previews and its first state, and offers previews to later workers.
-- `member` adopts plans and saves the script's state at its boundaries.
+- `member` decides at a boundary whether the script waits, saves its state, goes on or exits.
+- `sequence` has its adopted plan and its collectives, `saving` its states, and `reports` its progress.
 - `session` follows the scheduler's plans and reports to it, and owns the member's tasks.
 - `join_status` decides what becomes of a worker that fails after it has joined.
 - `main_role` and `skipped` find the steps whose work was lost with a main worker.

@@ -16,8 +16,8 @@ from paramserver.shard import Elements, payload_parts, payload_size
 class BackgroundSum(MemberCollective):
     """A collective with one part for each worker, which needs the script only for its result.
 
-    `ScriptMember.start_sum` creates it. If the call has a codec, the array and its total are payloads
-    of that codec, which are only cut into chunks and joined again, and never decoded.
+    `CollectiveSequence.start_sum` creates it. If the call has a codec, the array and its total are
+    payloads of that codec, which are only cut into chunks and joined again, and never decoded.
 
     No other worker can compute a dead worker's array. Zeros stand in for it, in each chunk that lacks
     it. All survivors get the same total all the same; see `paramserver.shard.reducer.chunks`.

@@ -91,7 +91,7 @@ END_LABEL = "the end of the script"
 
 
 class CollectiveCall(NamedTuple):
-    """The arguments of `ScriptMember.begin`, the collective's number, and the `RoleNote`.
+    """The arguments of `CollectiveSequence.begin`, the collective's number, and the `RoleNote`.
 
     If ``codec`` is set, the script itself encodes its array and decodes the total; see `BackgroundSum`.
     """
@@ -149,9 +149,9 @@ def _zeros(dtype: FloatType) -> Elements:
 class MemberCollective:
     """One worker's side of a collective, such as the addition of all workers' gradients in a step.
 
-    `ScriptMember.begin` creates it. The work is divided into parts, such as microbatches. Call `next`
-    to get some parts, compute them, pass their sums to `send`, and call `finish`. Repeat that until
-    `next` returns the `Total`. Call all methods on the peer's event loop.
+    `CollectiveSequence.begin` creates it. The work is divided into parts, such as microbatches. Call
+    `next` to get some parts, compute them, pass their sums to `send`, and call `finish`. Repeat that
+    until `next` returns the `Total`. Call all methods on the peer's event loop.
 
     A worker that is alone uses no reducer: its result consists of the arrays that it has sent.
 

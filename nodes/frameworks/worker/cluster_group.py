@@ -137,7 +137,7 @@ class ClusterGroup:
     @property
     def merged(self) -> Sequence[int]:
         """See `Group.merged`."""
-        return self._member.merged
+        return self._member.collectives.merged
 
     @property
     def spans_hosts(self) -> bool:
@@ -156,7 +156,7 @@ class ClusterGroup:
 
     def share(self, parts: int) -> Sequence[int]:
         """See `Group.share`."""
-        return self._member.share(parts)
+        return self._member.collectives.share(parts)
 
     def configure_framework(self) -> None:
         """Do nothing. Under ``paramserver check``, a subclass turns on deterministic algorithms."""
@@ -389,7 +389,7 @@ class ClusterGroup:
         self._worker.project.capture()
         if not self.is_main:  # the state may be for a main worker, whose output begins here
             self._call(self._worker.send_output)
-        self._call(partial(self._member.saved, file))
+        self._call(partial(self._member.saver.saved, file))
 
     def begin(
         self,
@@ -409,7 +409,7 @@ class ClusterGroup:
             self._end_setup()
 
         def begin() -> None:
-            self._collective = self._member.begin(
+            self._collective = self._member.collectives.begin(
                 label, parts, sizes, note, stream, dtypes, exact, any_order
             )
 
@@ -423,7 +423,7 @@ class ClusterGroup:
         self._finish_sum()
 
         def start() -> None:
-            self._sum = self._member.start_sum(label, size, codec, contribute)
+            self._sum = self._member.collectives.start_sum(label, size, codec, contribute)
 
         self._post(start)
         wait = cache(lambda: self._call(lambda: self._sum.result()))
@@ -468,35 +468,35 @@ class ClusterGroup:
             self._touch_marker()
         # After a local step, nothing else may wake the event loop until the next exchange.
         is_due = any(summary.local) and time.monotonic() > self._drained_at + MIN_REPORT_INTERVAL
-        self._post(partial(self._member.report_step, summary), wake=is_due)
+        self._post(partial(self._member.end_step, summary), wake=is_due)
 
     def report_cursor(self, cursor: Cursor) -> None:
         """See `Group.report_cursor`."""
-        self._post(partial(self._member.report_cursor, cursor), wake=False)
+        self._post(partial(self._member.reports.report_cursor, cursor), wake=False)
 
     def report_seeking(self, is_seeking: bool) -> None:
         """See `Group.report_seeking`."""
-        self._post(partial(self._member.report_seeking, is_seeking))
+        self._post(partial(self._member.reports.report_seeking, is_seeking))
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """See `Group.report_epoch`."""
-        self._post(partial(self._member.report_epoch, epoch, dict(metrics)))
+        self._post(partial(self._member.reports.report_epoch, epoch, dict(metrics)))
 
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """See `Group.report_metrics`."""
-        self._post(partial(self._member.report_metrics, dict(metrics)))
+        self._post(partial(self._member.reports.report_metrics, dict(metrics)))
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """See `Group.report_length`."""
-        self._post(partial(self._member.report_length, steps, epochs))
+        self._post(partial(self._member.reports.report_length, steps, epochs))
 
     def report_local_steps(self, report: LocalStepsReport) -> None:
         """See `Group.report_local_steps`."""
-        self._post(partial(self._member.report_local_steps, report))
+        self._post(partial(self._member.reports.report_local_steps, report))
 
     def report_inexact(self, reason: str) -> None:
         """See `Group.report_inexact`."""
-        self._post(partial(self._member.report_inexact, reason))
+        self._post(partial(self._member.reports.report_inexact, reason))
 
     def note_warning(self, warning: str) -> None:
         """Have the run's result repeat a warning. Any thread may call this at any time."""
@@ -505,7 +505,7 @@ class ClusterGroup:
 
     def _report_warnings(self) -> None:
         if self._has_member and self._warnings:
-            self._worker.call_soon(partial(self._member.report_warnings, self._warnings))
+            self._worker.call_soon(partial(self._member.reports.report_warnings, self._warnings))
 
     def _end_setup(self) -> None:
         """Note that training has begun, and warn if the set-up has erased the run's output."""

@@ -340,7 +340,7 @@ class WorkerPeer:
                 break
         if self._member is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
-            await self._member.finish_upload()
+            await self._member.saver.finish_upload()
             if self._end.is_out_of_memory:
                 await self._leave_for_memory(self._member, self._end)
                 return
@@ -416,7 +416,7 @@ class WorkerPeer:
         """Return the script's stall, if any. In a compiler, only ``progress_timeout`` limits that."""
         stall = self.watchdog.check(self._loop.time(), self.settings.cluster.timeout)
         if self._member is not None and self.watchdog.seconds > POLL_INTERVAL and is_compiling():
-            self._member.report_compiling()
+            self._member.reports.report_compiling()
         return stall
 
     async def _watch(self, member: ScriptMember) -> None:

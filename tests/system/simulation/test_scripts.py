@@ -161,9 +161,12 @@ def test_shares_follow_lasting_differences_of_speed(
     last: dict[str, int] = {}
 
     async def watch(run: ScriptRun, member: ScriptMember, step: int) -> None:
-        own = last[run.loop.running().name] = len(member.share(member.microbatches))
-        if member.merged:  # a worker then sends one sum
-            assert [member.merged[i] for i in member.share(len(member.merged))] in ([own], [])
+        own = last[run.loop.running().name] = len(member.collectives.share(member.microbatches))
+        if member.collectives.merged:  # a worker then sends one sum
+            assert [
+                member.collectives.merged[i]
+                for i in member.collectives.share(len(member.collectives.merged))
+            ] in ([own], [])
 
     train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), microbatches=None)
     assert [last["peer-2"], last["peer-1"]] == shares
@@ -173,7 +176,7 @@ def test_remaining_members_of_a_loss_compute_one_part_each() -> None:
     parts: dict[int, list[int]] = {}
 
     async def crash(run: ScriptRun, member: ScriptMember, step: int) -> None:
-        parts[len(member.members)] = [*member.merged]
+        parts[len(member.members)] = [*member.collectives.merged]
         if step == 2 and member.is_main and not run.faults:
             run.crash(member.members[-1].name)
 
@@ -185,7 +188,7 @@ def test_disabled_worker_stays_a_member_without_microbatches() -> None:
     last: dict[str, int] = {}
 
     async def disable(run: ScriptRun, member: ScriptMember, step: int) -> None:
-        last[name := run.loop.running().name] = len(member.share(2))
+        last[name := run.loop.running().name] = len(member.collectives.share(2))
         peer = run.cluster.member(name).peer
         if step == 0 and peer is not None:
             request = SetWorkerEnabled("run", "peer-1", False)
@@ -371,7 +374,7 @@ def test_last_epoch_is_closed_again_if_the_main_worker_is_lost(foresees_end: boo
 
     async def die(run: ScriptRun, member: ScriptMember) -> None:
         if member.is_main and not run.faults:
-            await member.finish_upload()
+            await member.saver.finish_upload()
             run.crash(run.loop.running().name)
             await asyncio.sleep(1.0)
 
@@ -389,7 +392,7 @@ def test_rollback_starts_another_attempt() -> None:
 def test_a_resumed_run_still_names_lost_workers_and_why_it_is_inexact() -> None:
     async def disturb(run: ScriptRun, member: ScriptMember, step: int) -> None:
         if step == 2:
-            member.report_inexact("it has drifted")
+            member.reports.report_inexact("it has drifted")
         if step == 14:  # the resumed run turns nobody away itself
             run.scenario = replace(run.scenario, spoiled=())
 

@@ -71,7 +71,7 @@ class ScriptInvariants:
         if not worker.member.is_main:  # the role returns after a handover that has failed
             self._terms.pop(worker, None)
         must_wait = self._scenario.waits_for_main and place != "epoch_start"
-        if must_wait and worker.member._plan.main is None:
+        if must_wait and worker.member.collectives.plan.main is None:
             self._fail(f"{worker.name} trains on without a main worker")
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
