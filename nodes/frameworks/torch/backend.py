@@ -330,9 +330,9 @@ class TorchBackend(FrameworkBackend):
                 parts = Packer(TORCH).leaves(parameter, name)
                 tensors |= {key: (part, "buffer") for key, part in parts}
         for prefix, module in self._modules.items():
-            for name, buffer in module.named_buffers(recurse=False):
-                is_cache = not internals.is_persistent(module, name)
-                if TORCH.is_tensor(buffer) and not is_cache:
+            # Each local step comes here, and ``named_buffers`` is slow.
+            for name, buffer in internals.buffers_of(module).items():
+                if TORCH.is_tensor(buffer) and internals.is_persistent(module, name):
                     tensors[f"{prefix}.{name}"] = buffer, "buffer"
         return tensors
 

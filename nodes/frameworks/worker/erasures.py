@@ -18,7 +18,8 @@ from typing import Any
 from nodes.frameworks.project.logs import has_events
 
 MAX_PATHS = 10_000
-_EVENTS = frozenset({"open", "os.mkdir", "os.remove", "shutil.rmtree"})
+FILE_EVENTS = frozenset({"open", "os.mkdir", "os.remove", "shutil.rmtree"})
+"""The audit events with which a script creates, truncates or deletes a path."""
 
 
 class Erasures:
@@ -32,7 +33,7 @@ class Erasures:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Note an operation of the set-up. Pass this method to `sys.addaudithook`."""
-        if not self._in_setup or event not in _EVENTS or len(self._sizes) >= MAX_PATHS:
+        if not self._in_setup or event not in FILE_EVENTS or len(self._sizes) >= MAX_PATHS:
             return
         if event == "open" and not arguments[2] & (os.O_TRUNC | os.O_CREAT):
             return

@@ -27,6 +27,7 @@ from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, SETUP, ScriptEnd
 from nodes.frameworks.project.lost_saves import MARKERS, SaveMarker
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
+from nodes.frameworks.worker.erasures import FILE_EVENTS
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import OwnLineFormatter
@@ -105,11 +106,17 @@ def run_script(
     set_up(group)
     worker.watchdog.resume()
     exit_if_frozen(lambda: worker.settings.max_silence(has_joined=group.step != SETUP))
-    if project.copy is None:
-        sys.addaudithook(group.erasures.audit)
     group.marker = _create_marker(worker)
-    if group.marker is not None:
-        sys.addaudithook(group.marker.audit)
+
+    def audit(event: str, arguments: tuple[object, ...]) -> None:
+        """Pass on the events of files. Python calls this very often, as for each hash of a tensor."""
+        if event in FILE_EVENTS:
+            if project.copy is None:
+                group.erasures.audit(event, arguments)
+            if group.marker is not None:
+                group.marker.audit(event, arguments)
+
+    sys.addaudithook(audit)
     try:
         if command.is_module:
             _import_package(main, command.target)

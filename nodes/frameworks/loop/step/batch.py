@@ -125,7 +125,8 @@ class Batch:
             self.counts = add_up(self._body, count, spans)
         with loop.collecting():
             computed = yield from loop.add_up()
-            self.outputs = [self._context.outputs.decode(one.output) for one in computed.records]
+            decode = self._context.outputs.decode
+            self.outputs = [decode(one.output) if one.output else None for one in computed.records]
             if not (loop.is_sound(computed) and accepts(self.outputs)):
                 return None
             yield from loop.apply(computed)

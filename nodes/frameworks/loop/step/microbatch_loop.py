@@ -199,8 +199,7 @@ class MicrobatchLoop(ABC):
                     loaded.append(self._body.load(part))
                     tree = yield from self._body.execute(loaded[-1], done, sums, gradients)
                     with context.splitter.allocating(done.examples):  # JAX fails only on reading
-                        output = encode(done.output, framework, "the value of run.output()")
-                        records.append(record_of(done, tree, output))
+                        records.append(record_of(done, tree, framework))
                 if arrays and own is pieces[-1]:
                     examples = Span(pieces[0][0].start, own[-1].stop)
                     norm = self._check.describe(examples, loaded, sender.read_norm(self._size))

@@ -8,13 +8,15 @@ from typing import Any, NamedTuple
 from nodes.frameworks.group import Total
 from nodes.frameworks.loop.checks.gradients import GradientNorm
 from nodes.frameworks.loop.step.sums import Microbatch, checked_weight
+from nodes.frameworks.state import Framework, encode
 from paramserver.base import to_scalar
 
 
 class Record(NamedTuple):
     """The results of a `Microbatch`.
 
-    ``tree`` is from `Gradients.stop`. The last record of each subtree has its `GradientNorm`.
+    ``tree`` is from `Gradients.stop`. ``output`` is encoded, or empty for None. The last record of each
+    subtree has its `GradientNorm`.
     """
 
     weight: float
@@ -52,8 +54,11 @@ class Computed(NamedTuple):
         return any(record.is_sum for record in self.records)
 
 
-def record_of(done: Microbatch, tree: Any, output: bytes) -> Record:
+def record_of(done: Microbatch, tree: Any, framework: Framework) -> Record:
     """Read the results of a microbatch from its device."""
+    output = b""
+    if done.output is not None:
+        output = encode(done.output, framework, "the value of run.output()")
     metrics = {
         name: (float(to_scalar(mean)), checked_weight(terms))
         for name, (mean, terms) in done.metrics.items()
