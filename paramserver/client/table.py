@@ -559,7 +559,7 @@ class TableClient:
         if compress and self._spec.compression is not None and self.has_remote_replica:
             async with self._encoding:
                 body = await call_in_thread(self._delta_feedback.encode, values)
-        result = await self.push_checked(body, scale=-1.0, learning_rate=1.0, is_delta=True)
+        result = await self.push_checked(body, is_delta=True)
         if (norm := self.drift_control.norm) is not None:
             # The call knows neither the news nor the steps. A delta's own length bounds its drift.
             moved = euclidean_norm(values[: self._spec.size - self._spec.state])

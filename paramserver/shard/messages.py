@@ -278,7 +278,7 @@ class Push(RequestMessage[PushReply]):
 
     Attributes:
         acknowledged_below: The worker has received replies to all its pushes below this number.
-        scale: Multiplier that the shard applies to the update, which is a gradient or a delta.
+        scale: Multiplier that the shard applies to a gradient; 1 for a delta.
         ticket: The highest `PushReply.ticket` that the worker had received when it first sent this
             push, or 0. It tells the shard whether it may have forgotten the push; see
             `paramserver.shard.dedup`.

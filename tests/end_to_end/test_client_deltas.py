@@ -229,7 +229,7 @@ async def test_a_round_of_tasks_moves_the_table_by_their_mean(hosts: int) -> Non
             await asyncio.gather(
                 *(task.push_delta(at + 1 - pulled[at]) for at, task in enumerate(tasks))
             )
-            assert await tasks[0].pull() == pytest.approx((count + 1) / 2, abs=0.01)
+            assert await tasks[0].pull() == pytest.approx((count + 1) / 2, abs=0.05)  # int4
 
 
 @pytest.mark.parametrize(

@@ -154,8 +154,6 @@ class DeltaExchange:
         news = News(self.base, shadows, set(slices)) if wants_news else None
         result = await self._table.push_checked(
             delta.values,
-            scale=-1.0,  # the shards subtract a push
-            learning_rate=1.0,
             is_delta=True,
             workers=workers,
             length=length,

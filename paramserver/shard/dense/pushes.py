@@ -76,7 +76,7 @@ def replayed_payloads(
 
 
 def apply_directly(
-    table: ShardTable, message: Push, slice_: Slice, gradient: Floats, runner: OptimizerRunner
+    table: ShardTable, message: Push, slice_: Slice, values: Floats, runner: OptimizerRunner
 ) -> int | None:
     """Apply a simple push to one slice at once, without the applier's queue.
 
@@ -115,10 +115,13 @@ def apply_directly(
         state = slice_.writable_state()
         out = table.buffers.empty(slice_.size)
         # For a stateless optimizer, checking the result costs no more than checking the gradient.
-        safe = slice_.bounded and bool(state) and is_bounded(gradient)
+        safe = slice_.bounded and bool(state) and is_bounded(values)
         weights = current.array
-        scale = message.scale / divisor.value
-        update = Update(weights, out, state, gradient, scale, rate, step, safe, momentum)
+        scale = message.scale
+        if message.is_delta:  # as in `delta_change`
+            scale = -1 / divisor.value
+            rate = 1.0
+        update = Update(weights, out, state, values, scale, rate, step, safe, momentum)
         bounded = runner.apply((update,))
     except NotFinite, OutOfMemory, HostOutOfMemory:
         return None
@@ -260,7 +263,7 @@ class SequencedPush(Work):
             self.table, message, slice_, self._pulled[slice_.index]
         )
         if message.is_delta:
-            return delta_change(slice_, update, self._applied_delta(slice_), out)
+            return delta_change(slice_, update, self._divisors[slice_].value, out)
         rate = message.learning_rate
         return Change(
             slice_,
@@ -290,10 +293,6 @@ class SequencedPush(Work):
         change.gradient = self.table.buffers.empty(slice_.size)
         return [Call(partial(earlier.join, delta, divisor, change.gradient, added))]
 
-    def _applied_delta(self, slice_: Slice) -> AppliedDelta:
-        message = self._message
-        return AppliedDelta(message.scale, message.learning_rate, self._divisors[slice_].value)
-
     def _publish(self, change: Change, *, bounded: bool) -> None:
         """Publish a slice's new weights, and keep the compressed delta if a backup will replay it."""
         slice_ = change.slice
@@ -301,7 +300,8 @@ class SequencedPush(Work):
         change.publish(bounded=bounded)
         slice_.round = self._rounds.get(slice_, slice_.round)
         if slice_ in self._payloads:
-            update = DeltaUpdates([self._applied_delta(slice_)], self._checksums[slice_].result)
+            applied = AppliedDelta(self._divisors[slice_].value)
+            update = DeltaUpdates([applied], self._checksums[slice_].result)
             last = LastUpdate(update, [self._payloads[slice_]])
             slice_.last_update = last.after(earlier, slice_.size)
 

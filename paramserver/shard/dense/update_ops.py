@@ -10,7 +10,6 @@ from paramserver.errors import OutOfMemory
 from paramserver.shard.dense import ranges
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
 from paramserver.shard.messages import Ranges, Skips
-from paramserver.shard.replication.messages import AppliedDelta
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import AVERAGE, SUBTRACT, ShardTable
@@ -75,18 +74,12 @@ def is_idle(table: ShardTable, slice_: Slice, used: Ranges | None) -> bool:
     return not slice_.state or table.spec.optimizer.hyperparameters_at(slice_.n)[2] != 1
 
 
-def delta_change(slice_: Slice, values: Floats, delta: AppliedDelta, out: Floats) -> Change:
-    """Return the change by which a slice's primary, or a backup that replays it, applies a delta."""
-    share = 1 / delta.divisor
-    return Change(
-        slice_,
-        values,
-        delta.scale * share,
-        None,
-        out,
-        learning_rate=delta.learning_rate,
-        state_share=share if slice_.n else 1.0,
-    )
+def delta_change(slice_: Slice, delta: Floats, divisor: int, out: Floats) -> Change:
+    """Return the change by which a slice's primary, or a backup that replays it, adds a delta."""
+    share = 1 / divisor
+    state_share = share if slice_.n else 1.0
+    # The kernel of plain SGD does the addition, since that is a step of size 1 on the negated delta.
+    return Change(slice_, delta, -share, None, out, learning_rate=1.0, state_share=state_share)
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:

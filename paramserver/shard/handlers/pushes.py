@@ -36,6 +36,9 @@ from paramserver.shard.messages import (
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 
+_DELTA = None, 1.0, None
+"""The ranges, the scale and the learning rate of a delta, which is added as it is."""
+
 
 class PushHandlers(ShardHandlers):
     """Applies each push once, and replies when it is committed."""
@@ -51,26 +54,26 @@ class PushHandlers(ShardHandlers):
             raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
         if message.is_delta and table.spec.rows:
             raise BadMessage(f"table {table.name!r} has sparse rows, so it takes no deltas")
-        if message.is_delta and message.ranges is not None:
-            raise BadMessage("a delta cannot have ranges")
+        if message.is_delta and (message.ranges, message.scale, message.learning_rate) != _DELTA:
+            raise BadMessage("a delta cannot have ranges, a scale or a learning rate")
         if message.returned is not None:  # checked now, because a refused push must change nothing
             split(message.returned, [slice_.size for slice_ in slices])
-        gradient, rows = self._pushed(
+        values, rows = self._pushed(
             request, table, slices, [message.rows], decoded, sets_rows=message.sets_rows
         )
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
         payloads = replayed_payloads(table, message, slices, request.body)
         is_simple = len(slices) == 1 and not payloads
-        runner = self._applier.inline_runner(table, gradient.size) if is_simple else None
-        staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
+        runner = self._applier.inline_runner(table, values.size) if is_simple else None
+        staleness = apply_directly(table, message, slices[0], values, runner) if runner else None
         if staleness is not None:
             outcome = PushReply(True, 0, staleness, 1, table.dedup.ticket)
             reply = partial(self._reply, request, table, slices, outcome)
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
                 return reply()
             return self._after_commit(request, table, slices, reply)
-        push = SequencedPush(table, message, slices, gradient, *rows, payloads=payloads)
+        push = SequencedPush(table, message, slices, values, *rows, payloads=payloads)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             reply = partial(self._applied, request, push, slices, done)

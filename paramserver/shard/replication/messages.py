@@ -10,7 +10,7 @@ from pydantic import Field, Strict
 from paramserver.base import ChainOwner
 from paramserver.config import MAX_SLICES, RateValue
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
-from paramserver.shard.messages import Magnitude, Name, PullReply, Ranges, Scale, Skips, SliceRef
+from paramserver.shard.messages import Magnitude, Name, PullReply, Ranges, Skips, SliceRef
 
 SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
@@ -118,10 +118,8 @@ class RowsBatch(NamedTuple):
 
 
 class AppliedDelta(NamedTuple):
-    """How a slice has applied a delta: with its push's ``scale`` and rate, divided by ``divisor``."""
+    """How a slice has applied a delta: it has added the delta, divided by ``divisor``."""
 
-    scale: Scale
-    learning_rate: RateValue | None
     divisor: Annotated[Count, Field(gt=0)]
 
 

@@ -190,7 +190,7 @@ class UpdateReplay:
         slice_.restore(self.old, self.n, 0)
         slice_.bounded = True  # the checksum catches an overflow
         for delta, payload in zip(deltas.encoded, self.source.payload, strict=True):
-            change = delta_change(slice_, self._decode(payload, codec), delta, self.new[0])
+            change = delta_change(slice_, self._decode(payload, codec), delta.divisor, self.new[0])
             Job(update_ops(self.table, [change])).run(runners)
             slice_.publish(change.out, bounded=True)
 

@@ -61,9 +61,7 @@ async def test_chain_of_three_gets_the_deltas_and_survives_two_failovers(
                 fraction = 0.5 if weights.any() else 1.0  # the first state replaces the initial one
                 weights[-STATE:] += fraction * (delta[-STATE:] - weights[-STATE:])
                 weights[:-STATE] += delta[:-STATE] / 2
-                await table.push_checked(
-                    sent, scale=-1.0, learning_rate=1.0, is_delta=True, workers=2
-                )
+                await table.push_checked(sent, is_delta=True, workers=2)
             return counted(shards, "sent_bytes") - before
 
         links = REPLICAS - 1

@@ -24,7 +24,7 @@ class Worker:
 
     def __init__(self, start: float | Floats, *, is_remote: bool = False) -> None:
         self.shard = FakeShard(state=STATE, compression=Compression(codec="int4"))
-        self.shard.finish(self.shard.push(B, 0, start, scale=-1.0, is_delta=True))
+        self.shard.finish(self.shard.push(B, 0, start, is_delta=True))
         self.router = SimpleNamespace(entry=SimpleNamespace(spec=self.shard.table.spec))
         self.has_remote_replica = is_remote
         self.shadows = None
@@ -43,7 +43,7 @@ class Worker:
         return True
 
     async def push_checked(
-        self, values: Floats | EncodedGradient, scale: float, slices: range, **fields: Any
+        self, values: Floats | EncodedGradient, slices: range, **fields: Any
     ) -> None:
         shard = self.shard
         self.pushed.append(values)
@@ -55,7 +55,7 @@ class Worker:
         to = shard.slices[slices.start : slices.stop]
         sequence = len(self.pushed)
         delta = {"workers": fields["workers"], "pulled": fields["computed_from"][slices.start]}
-        shard.finish(shard.push(A, sequence, part, 0, scale, to, is_delta=True, **delta))
+        shard.finish(shard.push(A, sequence, part, 0, 1.0, to, is_delta=True, **delta))
 
     async def start(self) -> Worker:
         await self.exchange.pull(1.0)
@@ -90,7 +90,7 @@ async def test_steps_during_an_exchange_are_rebased_and_pushed_with_the_next() -
     shard = worker.shard
     first, second = worker.fragments
     worker.weights -= 2
-    shard.finish(shard.push(B, 1, 3.0, is_delta=True, workers=2))
+    shard.finish(shard.push(B, 1, -3.0, is_delta=True, workers=2))
     norm = await worker.exchange_fragment(first, meanwhile=-1.0)
     assert norm == pytest.approx(2 * first.span.stop**0.5)
     assert {*shard.weights()[first.span]} == {7.5}

@@ -26,7 +26,7 @@ def divisors(order: str) -> list[int]:
         before = weights(shard)
         shard.finish(shard.push(PeerId(name, 1), sequences[name], 1.0, is_delta=True, workers=1))
         sequences[name] += 1
-        (moved,) = np.unique(before - weights(shard))
+        (moved,) = np.unique(weights(shard) - before)
         found.append(round(1 / moved))
     return found
 
@@ -51,7 +51,7 @@ def test_a_first_delta_counts_from_its_pull() -> None:
     for sequence in range(5):
         shard.finish(shard.push(A, sequence, 1.0, is_delta=True))
     shard.finish(shard.push(B, 0, 1.0, is_delta=True, pulled=4))
-    assert (weights(shard) == -5.5).all()
+    assert (weights(shard) == 5.5).all()
 
 
 @pytest.mark.parametrize(("length", "divisor"), [(25, 4), (5, 16), (1, 76)])
@@ -60,7 +60,7 @@ def test_a_long_delta_may_miss_more_pushes(length: int, divisor: int) -> None:
     for sequence in range(75):
         shard.finish(shard.push(A, sequence, 0.0, is_delta=True, workers=4))
     shard.finish(shard.push(B, 0, 1.0, is_delta=True, workers=4, length=length))
-    assert weights(shard) == pytest.approx(-1 / divisor)
+    assert weights(shard) == pytest.approx(1 / divisor)
 
 
 def test_a_retried_delta_counts_once_and_each_slice_counts_for_itself() -> None:
@@ -69,7 +69,7 @@ def test_a_retried_delta_counts_once_and_each_slice_counts_for_itself() -> None:
     shard.finish(shard.push(A, 0, 1.0, is_delta=True, workers=1, slices=shard.slices[:2]))
     shard.finish(shard.push(A, 0, 1.0, is_delta=True, workers=1, slices=shard.slices[:2]))
     shard.finish(shard.push(B, 1, 1.0, is_delta=True, workers=1))
-    assert [{*slice_.weights.array.tolist()} for slice_ in shard.slices] == [{-2}, {-2}, {-2}]
+    assert [{*slice_.weights.array.tolist()} for slice_ in shard.slices] == [{2}, {2}, {2}]
     assert [slice_.n for slice_ in shard.slices] == [3, 3, 2]
 
 
@@ -79,14 +79,14 @@ def test_state_moves_toward_the_pushed_values_and_never_past_them() -> None:
     assert (weights(shard)[-100:] == 8).all()
     shard.finish(shard.push(B, 0, 0.0, is_delta=True, workers=1))
     shard.finish(shard.push(A, 1, 0.0, is_delta=True, workers=1))
-    assert weights(shard).tolist() == [-8] * (SIZE - 100) + [2] * 100
+    assert weights(shard).tolist() == [8] * (SIZE - 100) + [2] * 100
 
 
 def moved_by(shard: FakeShard, name: str, pulled: int, workers: int = 0) -> float:
     """Return how far the first delta of a new handle moves the weights."""
     before = weights(shard)[0]
     shard.finish(shard.push(PeerId(name, 1), 0, 1.0, is_delta=True, pulled=pulled, workers=workers))
-    return float(before - weights(shard)[0])
+    return float(weights(shard)[0] - before)
 
 
 def test_the_number_of_workers_is_a_floor() -> None:
@@ -107,7 +107,7 @@ def test_each_round_of_tasks_moves_by_its_mean(
         for task in rng.permutation(tasks):
             handle = PeerId(f"t{task}", 1 if keeps_handles else number)
             shard.finish(shard.push(handle, number, values[task], is_delta=True, pulled=pulled))
-        assert (before - weights(shard))[:-100] == pytest.approx(values.mean(), rel=1e-5)
+        assert (weights(shard) - before)[:-100] == pytest.approx(values.mean(), rel=1e-5)
         assert weights(shard)[-100:] == pytest.approx(values.mean(), rel=1e-5)
 
 
@@ -115,10 +115,10 @@ def test_a_round_takes_nothing_back_from_other_pushes() -> None:
     shard = FakeShard()
     shard.finish(shard.push(A, 0, 0.0))
     assert moved_by(shard, "first", 1) == 1
-    shard.finish(shard.push(A, 1, 64.0))
+    shard.finish(shard.push(A, 1, -64.0))
     assert moved_by(shard, "straggler", 0) == 1 / 4
     assert moved_by(shard, "second", 1) == 0  # it equals the mean
-    assert (weights(shard) == -65.25).all()
+    assert (weights(shard) == 65.25).all()
 
 
 def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:

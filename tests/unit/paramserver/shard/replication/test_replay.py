@@ -39,7 +39,7 @@ from tests.unit.paramserver.shard.replication.test_replicated_table import FIRST
 
 NESTEROV = Optimizer(name="nesterov", learning_rate=0.7, momentum=0.9)
 ADAM = Optimizer(name="adam")
-DELTA = AppliedDelta(-1.0, None, 3)
+DELTA = AppliedDelta(3)
 STATE = 10
 MICROBATCHES = 7
 PUSHES = [Span(6, 7)], [Span(0, 2), Span(2, 3)], [Span(3, 4), Span(4, 6)]
@@ -83,7 +83,7 @@ class Chain:
             n = shard.slices[0].n
             values = np.random.default_rng(n).standard_normal(SIZE, np.float32)
             worker = PeerId("abcab"[n % 5], 1)
-            shard.finish(shard.push(worker, n, values, scale=-1.0, workers=3, **fields))
+            shard.finish(shard.push(worker, n, values, workers=3, **fields))
 
     def step(self, handed: Sequence[int] = (), weight: float | None = None, **fields: Any) -> None:
         """Apply a step, one slice at a time. The pushes ``handed`` are also staged at the backup.
@@ -261,7 +261,6 @@ def test_message_is_bounded_by_what_it_expands_to(monkeypatch: pytest.MonkeyPatc
         ({}, {"encoded": [DELTA]}),
         ({}, {"encoded": [DELTA] * 3}),
         ({}, {"encoded": [DELTA, DELTA._replace(divisor=0)]}),
-        ({}, {"encoded": [DELTA, DELTA._replace(scale=float("nan"))]}),
         ({}, {"encoded": []}),
     ],
 )
