@@ -305,7 +305,7 @@ class Quarantined(Rejected):
 
 
 class ShardFull(Rejected):
-    """A shard has no memory for new rows. It still serves pulls, and updates the rows that it has.
+    """A shard has no memory for a new table, or for new rows. It still serves the ones that it has.
 
     After `SparseTableClient.push` or ``set``, ``detail["ids"]`` has the ids that were not updated.
     """

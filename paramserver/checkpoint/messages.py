@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from pydantic import Field
+import zstandard
+from pydantic import Field, TypeAdapter
 
 from paramserver.base import PeerId
 from paramserver.cluster import Member
 from paramserver.cluster.messages import Folder, StoredTable
+from paramserver.errors import BadMessage
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
 RunName = Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
 FileName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]{0,200}$")]
 MAX_FILE_BYTES = 1 << 30
+MAX_LISTING_BYTES = 64 << 20
 
 
 class SliceFile(NamedTuple):
@@ -236,7 +239,13 @@ class Holder(NamedTuple):
 
 @message(4008)
 class ListStoredTablesReply:
-    """Reply to `ListStoredTables`.
+    """Reply to `ListStoredTables`: `StoredTables` as JSON, compressed so that they fit in a message."""
+
+    content: bytes
+
+
+class StoredTables(NamedTuple):
+    """What a cluster's storage holds.
 
     Attributes:
         tables: The tables that can be restored.
@@ -249,6 +258,19 @@ class ListStoredTablesReply:
     errors: list[str]
     saved_map: dict[str, object] | None
     holders: list[Holder]
+
+    def to_reply(self) -> ListStoredTablesReply:
+        """Return the reply to `ListStoredTables`."""
+        return ListStoredTablesReply(zstandard.compress(TypeAdapter(StoredTables).dump_json(self)))
+
+    @staticmethod
+    def from_reply(reply: ListStoredTablesReply) -> StoredTables:
+        """Read the reply to `ListStoredTables`, or raise `BadMessage`."""
+        try:
+            with zstandard.ZstdDecompressor().stream_reader(reply.content) as reader:
+                return TypeAdapter(StoredTables).validate_json(reader.read(MAX_LISTING_BYTES))
+        except zstandard.ZstdError, ValueError:
+            raise BadMessage("a shard has sent an invalid list of the stored tables") from None
 
 
 @message(4009)

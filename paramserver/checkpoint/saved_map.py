@@ -14,14 +14,14 @@ from urllib.parse import quote
 
 from paramserver.base import POLL_INTERVAL, StoredFormat
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.cluster import ClusterMap, MapView, last_change, read_map
+from paramserver.cluster import ClusterMap, MapView, read_map
 from paramserver.errors import InvalidDocument, ParamserverError
 from paramserver.migrations import migrate_saved_map
 
 log = logging.getLogger(__name__)
 
 FILE = "map.json"
-FORMAT = StoredFormat("paramserver-map", version=5, oldest=3, migrate=migrate_saved_map)
+FORMAT = StoredFormat("paramserver-map", version=6, oldest=3, migrate=migrate_saved_map)
 MAX_BYTES = 1 << 20
 
 
@@ -73,7 +73,11 @@ async def keep_map_saved(
     while True:
         await view.changes.until(lambda: view.map is not cluster_map, POLL_INTERVAL)  # noqa: B023
         cluster_map = view.map
-        state = {name: last_change(cluster_map, name) for name in cluster_map.tables}
+        # What `last_change` depends on, which is too slow to call for each table after each change.
+        state = (
+            {name: (e.timeline, e.chain_version) for name, e in cluster_map.tables.items()},
+            {name: run.chain_version for name, run in cluster_map.runs.items() if run.tables},
+        )
         is_settled = cluster_map.founded and not cluster_map.recovering
         if state == saved or not is_settled or identity not in (None, cluster_map.restored):
             continue

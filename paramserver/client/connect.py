@@ -7,6 +7,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -31,7 +32,16 @@ from paramserver.client.values import (
     split_value,
     unflatten,
 )
-from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
+from paramserver.cluster import (
+    ClusterMap,
+    RemoteMap,
+    SplitSpec,
+    TableEntry,
+    fetch_layout,
+    join_spec,
+    last_change,
+    split_spec,
+)
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
     DEFAULT_ROW_SLICES,
@@ -101,7 +111,7 @@ class Client:
         """Return the number of elements in each table, by name. A sparse table is listed with 0."""
         await self.cluster_map()
         await self._wait_for_restore()
-        return {name: entry.spec.elements for name, entry in self._maps.view.map.tables.items()}
+        return {name: entry.elements for name, entry in self._maps.view.map.tables.items()}
 
     async def open_table(self, name: str) -> TableClient:
         """Open an existing table. If the cluster is restoring it from a checkpoint, wait for that.
@@ -136,10 +146,9 @@ class Client:
 
     async def _open_loaded(self, name: str) -> TableClient:
         entry = await self._find(name)
-        table = self._open(name, entry)
         if entry.storage is not None:
-            await wait_until_loaded(table.router)
-        return table
+            await wait_until_loaded(self._router(name, entry))
+        return await self._open(name, entry)
 
     async def create_table(
         self,
@@ -188,7 +197,8 @@ class Client:
             UserError: An argument is invalid, or ``initial`` has running statistics; nothing was sent.
             NotReady: The cluster has no shard, or had no leader within the timeout.
             TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
-            Rejected: The cluster map has no room for another table.
+            ShardFull: The table does not fit in ``cluster.shard_memory``, beside the others.
+            Rejected: The cluster has as many tables as it can have.
 
         Example:
             ```python
@@ -316,25 +326,29 @@ class Client:
         creation = 1 + secrets.randbelow((1 << 32) - 1)
         known = await self.cluster_map()
         cluster_id = known.cluster_id if known.founded else None
+        split = split_spec(spec)
         message = CreateTable(
-            name, spec.model_dump(mode="json"), exist_ok, creation, cluster_id, any_rate
+            name, split.spec.model_dump(mode="json"), exist_ok, creation, cluster_id, any_rate
         )
         if exist_ok:  # never roll back: another client may be using the table already
             with contextlib.suppress(UnknownTable):  # an exclusive creator has rolled it back
-                return await self._create(message, value, deadline)
-            return await self._create(message, value, self._deadline())
+                return await self._create(message, split, value, deadline)
+            return await self._create(message, split, value, self._deadline())
         try:
-            return await self._create(message, value, deadline - ROLLBACK_FRACTION * self._timeout)
+            return await self._create(
+                message, split, value, deadline - ROLLBACK_FRACTION * self._timeout
+            )
         except BaseException:
             # A slow upload may have outlasted the deadline.
             earliest = asyncio.get_running_loop().time() + ROLLBACK_FRACTION * self._timeout
             await self._roll_back(name, creation, max(deadline, earliest))
             raise
 
-    async def _create(self, message: CreateTable, initial: object, deadline: float) -> TableClient:
-        await self._ask_leader(message, deadline)
+    async def _create(
+        self, message: CreateTable, split: SplitSpec, initial: object, deadline: float
+    ) -> TableClient:
+        await self._ask_leader(message, deadline, [split.layout] if split.layout else [])
         entry = find_table(self._maps.view.map, message.name)
-        table = self._open(message.name, entry)
         if entry.creation == message.creation and entry.storage is None:
             log.warning(
                 "table %r lives only in memory, and is lost when its shards stop: to keep tables, "
@@ -346,6 +360,9 @@ class Client:
             stored = find_table(self._maps.view.map, message.name).storage
             if stored is not None and stored.segment:  # restored, so it has all its weights
                 return table
+        else:
+            table = await self._open(message.name, entry, split)
+        spec = table.router.entry.spec
         now = asyncio.get_running_loop().time
         if entry.creation != message.creation:
             # Give the creator half of the remaining time, then fill the slices that are still empty.
@@ -354,10 +371,10 @@ class Client:
                 if entry.spec.is_versioned:
                     if await await_version(table.router, 0, wait) is not None:
                         return table
-                elif await table.pull_into(PulledTable(entry.spec), step=None, timeout=wait):
+                elif await table.pull_into(PulledTable(spec), step=None, timeout=wait):
                     return table
         if entry.spec.is_versioned:
-            await VersionWriter().initialize(table.router, pack(table.name, initial, entry.spec))
+            await VersionWriter().initialize(table.router, pack(table.name, initial, spec))
         else:
             await table.initialize(initial, timeout=deadline - now())
         return table
@@ -419,25 +436,44 @@ class Client:
         if not self._maps.view.map.restored:
             await self._ask_leader(AwaitRestore(), self._deadline())
 
-    def _open(self, name: str, entry: TableEntry) -> TableClient:
-        """Create a handle to a table.
+    def _router(self, name: str, entry: TableEntry) -> Router:
+        return Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout)
+
+    async def _open(
+        self, name: str, entry: TableEntry, own: SplitSpec | None = None
+    ) -> TableClient:
+        """Create a handle to a table. Its layout is fetched, unless the map or ``own`` has it.
 
         Each handle numbers its pushes separately, so each gets a worker identity of its own. Otherwise
         the shards would mistake one handle's pushes for retries of another's.
         """
-        router = Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout)
+        router = self._router(name, entry)
+
+        def fetch(timeout: float) -> Awaitable[bytes]:
+            _ = router.entry  # raises if the table is gone
+            return fetch_layout(self._pool, self._maps.view.map, name, timeout)
+
+        if entry.layout is not None:
+            if own is not None and own.ref == entry.layout:
+                layout = own.layout
+            else:
+                errors = RequestFailed, NotReady
+                layout = await retry_until(self._maps, self._deadline(), fetch, errors)
+            router = replace(router, spec=join_spec(name, dict(entry.spec), layout))
         # Only a loopback address shows, without a DNS lookup, that a peer is on this machine.
         hosts = (member.host for member in self._maps.view.map.members)
         host = next(filter(is_loopback, hosts), "")
         return TableClient(router, new_identity(self._me.name), host)
 
-    async def _ask_leader(self, message: RequestMessage[TablesChanged], deadline: float) -> None:
+    async def _ask_leader(
+        self, message: RequestMessage[TablesChanged], deadline: float, body: Sequence[bytes] = ()
+    ) -> None:
         """Send the leader a request about tables, and wait for the cluster map that reflects it."""
         loop = asyncio.get_running_loop()
         changed = await retry_until(
             self._maps,
             deadline,
-            lambda remaining: self._maps.request(message, remaining),
+            lambda remaining: self._maps.request(message, remaining, body),
             (RequestFailed, NotReady),
         )
         version = changed.version

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+from dataclasses import replace
 from itertools import chain
 
 from paramserver.base import LONG_POLL_FRACTION, Floats
@@ -133,7 +134,7 @@ async def after_clean_restart(router: Router, seen: int) -> Router | None:
     entry = find_table(source.view.map, router.table)
     shutdowns = entry.storage.shutdowns if entry.storage else ()
     if any(one.attempt == router.attempt and one.version >= seen for one in shutdowns):
-        return Router(router.pool, source, router.table, entry.attempt, timeout=router.timeout)
+        return replace(router, attempt=entry.attempt)
     return None
 
 

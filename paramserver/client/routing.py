@@ -15,6 +15,7 @@ from typing import Any
 from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
 from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, TableEntry
+from paramserver.config import TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,
@@ -156,6 +157,7 @@ class Router:
         attempt: The ``attempt`` of the table's entry in the cluster map. It distinguishes the table
             from a later table with the same name.
         timeout: Seconds that a request may go without progress.
+        spec: The table's whole specification, if its entry in the map lacks the layout.
         poller: Asks for a newer map while a request is slow.
         transferred: A byte count that grows while a slow request makes progress.
     """
@@ -166,6 +168,7 @@ class Router:
     attempt: int
     _: KW_ONLY
     timeout: float
+    spec: TableSpec | None = None
 
     def __post_init__(self) -> None:
         self.poller = MapPoller(self.source)
@@ -195,6 +198,8 @@ class Router:
             entry = find_table(cluster_map, self.table)
             if entry.attempt != self.attempt:
                 raise UnknownTable(f"table {self.table!r} was dropped and recreated: open it again")
+            if self.spec is not None:
+                entry = entry.model_copy(update={"spec": self.spec})
             self._known = (cluster_map, entry)
             self._groups = {}
         return self._known[1]

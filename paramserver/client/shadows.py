@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import numpy as np
 
-from paramserver.base import Floats, call_in_thread
-from paramserver.client.routing import GroupCall
-from paramserver.errors import BadMessage, ShadowLost
+from paramserver.base import PROBE_TIMEOUT, Floats, call_in_thread, gather_or_cancel
+from paramserver.client.routing import GroupCall, Router
+from paramserver.errors import BadMessage, ParamserverError, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop
+from paramserver.shard.compression.messages import ReleaseShadows
 from paramserver.shard.messages import Pull, PullReply, Push, PushReply
 from paramserver_kernels.codec import CodecRunner
 
@@ -65,6 +67,24 @@ class ShadowClient:
         except ShadowLost:
             return replace(reply, versions=[])
         return reply
+
+    async def release(self, router: Router) -> None:
+        """Free this worker's shadows, here and on the primaries. A later pull starts without any.
+
+        A primary that does not respond at once frees them when the worker's connection closes.
+        """
+        if not self._shadows:
+            return
+        self._shadows = {}
+        self._names = [NO_SHADOW] * len(self._names)
+        message = ReleaseShadows(router.table, self._worker)
+        with contextlib.suppress(ParamserverError):
+            members = router.source.view.map.members
+            addresses = dict.fromkeys(members[b.chain[0]].address for b in router.entry.blocks)
+            await gather_or_cancel(
+                router.pool.request(address, message, timeout=min(router.timeout, PROBE_TIMEOUT))
+                for address in addresses
+            )
 
     def _expect(self, indices: Sequence[int]) -> tuple[tuple[int, ...], list[Bytes], memoryview]:
         """Return the slices' shadows, the room for their payloads, and all that room as one body."""

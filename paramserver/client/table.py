@@ -95,7 +95,9 @@ class TableClient:
         self._last_microbatch: tuple[int, int] | None = None  # with its step
         self._seen = 0  # the newest version that this handle has published or pulled
         entry = router.source.view.map.tables.get(self.name)
-        self._versioned_spec = entry.spec if entry and entry.spec.is_versioned else None
+        self._versioned_spec = (
+            (router.spec or entry.spec) if entry and entry.spec.is_versioned else None
+        )
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._window.opened} pushes>"

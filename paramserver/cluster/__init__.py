@@ -6,6 +6,8 @@ assigns no examples (see `paramserver.scheduler`).
 
     map                 the cluster map; start reading here
     map_entries         its members, chains, tables and runs
+    map_pages           how a map with many tables is serialized
+    layouts             the names and shapes of tables' arrays, which are kept outside the map
     member_info         what a peer tells the cluster about itself
     map_view            a process's cached map, and how a client refreshes it
     history             the cluster's ID, which maps descend from which, and how diverged maps merge
@@ -51,6 +53,12 @@ if TYPE_CHECKING:
         register,
         verify_membership,
     )
+    from paramserver.cluster.layouts import (
+        SplitSpec,
+        digest_of,
+        join_spec,
+        split_spec,
+    )
     from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS, STAGED_COPIES, table_bytes
     from paramserver.cluster.leader.durable import (
         RESTORE_PENDING,
@@ -68,6 +76,7 @@ if TYPE_CHECKING:
     from paramserver.cluster.leader.view import LeaderView, is_registered
     from paramserver.cluster.map import (
         ClusterMap,
+        changed_tables,
         parse_map,
         position_in,
         positions_of,
@@ -89,6 +98,7 @@ if TYPE_CHECKING:
         MapSource,
         MapView,
         RemoteMap,
+        fetch_layout,
     )
     from paramserver.cluster.member_info import MAX_UNREACHABLE, MemberInfo
     from paramserver.cluster.run_specs import read_spec

@@ -68,11 +68,12 @@ def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
     The result records that it descends from ``base``, and that it and its changed tables were written
     on the leader's ``timeline``. With its first table or run, the cluster gets its permanent ID.
     """
-    tables = {
+    of_runs = {name for run in changed.runs.values() for name in run.tables}
+    tables = changed.tables | {
         name: entry.model_copy(update={"timeline": timeline})
-        if last_change(changed, name).revision > base.revision
-        else entry
         for name, entry in changed.tables.items()
+        if entry.chain_version > base.revision
+        or (name in of_runs and last_change(changed, name).revision > base.revision)
     }
     history = base.history if timeline == base.timeline else _ancestors([base], tables)
     update: dict[str, object] = {"timeline": timeline, "history": history, "tables": tables}
@@ -183,6 +184,8 @@ def refusal(
     The result is None if the peer may register. It then waits for the leader if its map `needs_merge`,
     and otherwise follows ``stored``.
     """
+    if stored.has_seen(held.version) and not name_taken and not is_foreign(held, stored):
+        return None  # as for nearly every new map, so this must not visit each table
     own = _held_tables(held, me)
     has_unseen = not {*own}.isdisjoint(_unseen(held, stored)) and not stored.has_seen(held.version)
     if is_foreign(held, stored):

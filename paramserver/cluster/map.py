@@ -9,7 +9,6 @@ checks.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Annotated
@@ -33,7 +32,8 @@ from paramserver.cluster.map_entries import (
     SliceBlock,
     TableEntry,
 )
-from paramserver.cluster.messages import MapVersion, RandomId
+from paramserver.cluster.map_pages import MAX_PLAIN_TABLES, pack_tables, unpack_tables
+from paramserver.cluster.messages import LayoutRef, MapVersion, RandomId
 from paramserver.config import (
     BATCH_BYTES,
     ITEMSIZE,
@@ -94,8 +94,12 @@ class ClusterMap(FrozenModel):
     def _check(self) -> ClusterMap:
         if len(set(self.members)) < len(self.members):
             raise ValueError("a member is listed twice")
+        known = frozenset(range(len(self.members)))
         for name, entry in self.tables.items():
-            self._check_table(entry, f"table {name!r:.100}")
+            if entry.fault is not None or not entry.holders <= known:
+                for block in entry.blocks:
+                    self._check_chain(block.chain, block.joining, f"table {name!r:.100}")
+                raise ValueError(f"table {name!r:.100} {entry.fault}")
         owned = [table for run in self.runs.values() for table in run.tables]
         if len(set(owned)) < len(owned):
             raise ValueError("runs list a table twice")
@@ -108,15 +112,6 @@ class ClusterMap(FrozenModel):
             ):
                 raise ValueError(f"run {name!r:.100} has no table with a matching attempt")
         return self
-
-    def _check_table(self, entry: TableEntry, owner: str) -> None:
-        slices = entry.spec.slices
-        if entry.slices != slices:
-            raise ValueError(f"{owner} has {slices} slices, but its blocks cover {entry.slices}")
-        for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
-            self._check_chain(chain, joining, owner)
-        if not all(map(_is_valid_move, entry.blocks)):
-            raise ValueError(f"{owner} has a move that does not match its chain")
 
     def _check_placement(self, run: RunEntry, owner: str) -> None:
         if run.script is None:
@@ -137,8 +132,11 @@ class ClusterMap(FrozenModel):
             )
 
     def dump(self) -> dict[str, object]:
-        """Return the map as a JSON-serializable dict."""
-        return self.model_dump(mode="json")
+        """Return the map as a JSON-serializable dict, which `read_map` reads."""
+        if len(self.tables) <= MAX_PLAIN_TABLES:
+            return self.model_dump(mode="json")
+        rest = self.model_dump(mode="json", exclude={"tables"})
+        return rest | {"pages": pack_tables(self.tables)}
 
     @property
     def version(self) -> MapVersion:
@@ -268,6 +266,7 @@ class ClusterMap(FrozenModel):
         *,
         replicas: int = 1,
         creation: int = 0,
+        layout: LayoutRef | None = None,
     ) -> ClusterMap:
         """Return the next map, with a new table placed on ``shards``.
 
@@ -281,6 +280,7 @@ class ClusterMap(FrozenModel):
             attempt: The run's attempt; by default derived from the new revision.
             replicas: The target number of replicas per slice.
             creation: Idempotency token of the creating request.
+            layout: See `TableEntry.layout`.
         """
         members = self._members_with(shards)
         revision = self.revision + 1
@@ -302,6 +302,7 @@ class ClusterMap(FrozenModel):
             ),
             creation=creation,
             replicas=replicas,
+            layout=layout,
         )
         return self.revised(members=tuple(members), tables=self.tables | {name: entry})._validated()
 
@@ -393,6 +394,31 @@ class ClusterMap(FrozenModel):
         """All chains of shards: the schedulers' first, then those of each table."""
         schedulers = [self.scheduler_chain(name) for name, run in self.runs.items() if run.chain]
         return schedulers + [chain for name in self.tables for chain in self.chains_of(name)]
+
+    @property
+    def distinct_chains(self) -> list[Chain]:
+        """The `chains`, without those of each client's table that is placed like an earlier one.
+
+        If none of these needs a repair or a move, then no other chain does. The leader checks that
+        every second, and a thousand tables usually have only a few placements.
+        """
+        of_runs = {name for run in self.runs.values() for name in run.tables}
+        chains = [self.scheduler_chain(name) for name, run in self.runs.items() if run.chain]
+        seen = set[str]()
+        for name, entry in self.tables.items():
+            if name in of_runs or entry.placement is None:
+                chains += self.chains_of(name)
+            elif entry.placement not in seen:
+                seen.add(entry.placement)
+                chains += self.chains_of(name)
+        return chains
+
+    @property
+    def all_replicas(self) -> set[Member]:
+        """The shards that are in any of the `chains`, or are joining one."""
+        indices = set[int]().union(*{entry.holders for entry in self.tables.values()})
+        schedulers = (self.scheduler_chain(name) for name, run in self.runs.items() if run.chain)
+        return {self.members[i] for i in indices}.union(*(c.all_members for c in schedulers))
 
     def chains_of_run(self, run: str) -> list[Chain]:
         """Return the `chains` of a run's scheduler and of its tables; none if it is inactive."""
@@ -487,22 +513,23 @@ class ClusterMap(FrozenModel):
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
         """Sort shards by the number of elements in all their replicas, then in their primaries."""
-        held = Counter[Member]()
-        served = Counter[Member]()
-        for name, entry in self.tables.items():
-            for chain in self.chains_of(name):
-                elements = entry.spec.size * chain.slices // entry.slices
-                held.update(dict.fromkeys(chain.all_members, elements))
-                served[chain.members[0]] += elements
-        return sorted(shards, key=lambda shard: (held[shard], served[shard]))
+        held = [0] * len(self.members)
+        served = [0] * len(self.members)
+        for entry in self.tables.values():
+            for index, in_replicas, in_primaries in entry.loads:
+                held[index] += in_replicas
+                served[index] += in_primaries
+        loads = dict(zip(self.members, zip(held, served, strict=True), strict=True))
+        return sorted(shards, key=lambda shard: loads.get(shard, (0, 0)))
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the map's list of members with ``shards`` added to it.
 
         A new shard takes the position of a member that is no longer in use, if there is one.
         """
-        in_use = {member for chain in self.chains for member in chain.all_members}
-        in_use.update(self.reducing_shards)
+        if set(shards).issubset(self.members):
+            return list(self.members)
+        in_use = {*self.all_replicas, *self.reducing_shards}
         needed = {i for i, member in enumerate(self.members) if member in in_use}
         members = list(self.members)
         free = [i for i, member in enumerate(members) if i not in needed and member not in shards]
@@ -515,27 +542,25 @@ class ClusterMap(FrozenModel):
         return members
 
 
-def _is_valid_move(block: SliceBlock) -> bool:
-    """Return True if a block's fields for rebalancing are consistent, which validates a map.
-
-    A block with a target chain must have a joining replica or a handoff in progress, and the target may
-    name only the block's replicas. A handoff needs at least two members.
-    """
-    if block.handoff and len(block.chain) < 2:
-        return False
-    if not block.target:
-        return True
-    is_moving = block.handoff or block.joining is not None
-    replicas = {*block.chain, block.joining}
-    return is_moving and len(replicas.intersection(block.target)) == len(block.target)
-
-
 def _merge_blocks(blocks: Iterable[SliceBlock]) -> tuple[SliceBlock, ...]:
     """Merge adjacent blocks that have the same chain and chain version."""
     return tuple(
         SliceBlock(sum(block.slices for block in same), *chain)
         for chain, same in groupby(blocks, key=lambda block: block[1:])
     )
+
+
+def changed_tables(before: ClusterMap, after: ClusterMap) -> list[str]:
+    """Return the names of the tables that were dropped between two maps, then of those that may differ.
+
+    Work for each new map should be limited to these, or each table would make the next one slower to
+    create. The result may include tables that have not changed.
+    """
+    old = before.tables
+    dropped = [name for name in old if name not in after.tables]
+    if before.members != after.members:  # to which the entries refer by index
+        return [*dropped, *after.tables]
+    return dropped + [name for name, entry in after.tables.items() if old.get(name) is not entry]
 
 
 def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
@@ -545,15 +570,16 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
     """
     kept = [
         name
-        for name, entry in before.tables.items()
-        if name in after.tables and after.tables[name].attempt == entry.attempt
+        for name in changed_tables(before, after)
+        if name in before.tables
+        and name in after.tables
+        and after.tables[name].attempt == before.tables[name].attempt
     ]
-    remaining = {member for chain in after.chains for member in chain.all_members}
     previous = {member for name in kept for member in before.replicas_of(name)}
     for name, run in before.runs.items():
         if run.script is not None and after.has_run(name, run.attempt):
             previous.update(before.members[index] for index in run.script.reducers)
-    return previous - remaining - set(after.reducing_shards)
+    return previous - after.all_replicas - set(after.reducing_shards) if previous else previous
 
 
 def parse_map(document: object) -> ClusterMap:
@@ -576,6 +602,9 @@ def read_map(document: object) -> ClusterMap:
     Raises:
         InvalidDocument: The document is not a valid, consistent map.
     """
+    if isinstance(document, dict) and "pages" in document:
+        document = {**document, "tables": unpack_tables(document["pages"])}
+        del document["pages"]
     cluster_map = parse_strict(ClusterMap, document)
     for key in REQUIRED_KEYS:
         if key not in cluster_map.model_fields_set:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+from collections import Counter
+from collections.abc import Mapping
 from functools import cached_property
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import (
     Field,
@@ -13,7 +16,7 @@ from pydantic import (
 )
 
 from paramserver.base import ChainOwner, PeerId
-from paramserver.cluster.messages import CleanShutdown, RandomId
+from paramserver.cluster.messages import CleanShutdown, LayoutRef, RandomId
 from paramserver.config import (
     FOLDER_PATTERN,
     MAX_SAFE_INTEGER,
@@ -127,6 +130,26 @@ class SliceBlock(NamedTuple):
     target: tuple[int, ...] = ()
     handoff: bool = False
 
+    @property
+    def all_members(self) -> tuple[int, ...]:
+        """The indices of the chain's members, followed by that of the joining replica, if any."""
+        return self.chain if self.joining is None else (*self.chain, self.joining)
+
+
+def _is_valid_move(block: SliceBlock) -> bool:
+    """Return True if a block's fields for rebalancing are consistent, which validates a map.
+
+    A block with a target chain must have a joining replica or a handoff in progress, and the target may
+    name only the block's replicas. A handoff needs at least two members.
+    """
+    if block.handoff and len(block.chain) < 2:
+        return False
+    if not block.target:
+        return True
+    is_moving = block.handoff or block.joining is not None
+    replicas = {*block.chain, block.joining}
+    return is_moving and len(replicas.intersection(block.target)) == len(block.target)
+
 
 class TableStorage(FrozenModel):
     """Where a durable table is checkpointed; see `paramserver.checkpoint.log`.
@@ -164,7 +187,7 @@ class TableEntry(FrozenModel):
     """A table in the cluster map.
 
     Attributes:
-        spec: The table's shapes, optimizer and consistency model.
+        spec: The table's size, optimizer and consistency model; without a ``layout``, also its shapes.
         attempt: Distinguishes tables with the same name; sent in every frame header. For a run's
             table it is the run's attempt, otherwise the low 32 bits of the map revision at creation.
         blocks: The chains, run-length encoded so that the map does not grow with the table.
@@ -172,6 +195,8 @@ class TableEntry(FrozenModel):
         replicas: The target number of replicas per chain.
         storage: Set if the table is durable.
         timeline: The timeline of the map in which the table's chains, or its run's, last changed.
+        layout: Set if the table's shapes and dtypes are on its replicas, and not in ``spec``; see
+            `paramserver.cluster.layouts`.
     """
 
     spec: TableSpec
@@ -181,10 +206,11 @@ class TableEntry(FrozenModel):
     replicas: Annotated[int, Field(gt=0)] = 1
     storage: TableStorage | None = None
     timeline: RandomId = ""
+    layout: LayoutRef | None = None
 
     @model_serializer(mode="wrap")
     def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, object]:
-        """Omit ``storage`` unless the table is durable, to keep the map small."""
+        """Omit ``storage`` and ``layout`` unless they are set, to keep the map small."""
         return {key: value for key, value in write(self).items() if value is not None}
 
     @field_serializer("blocks")
@@ -200,14 +226,62 @@ class TableEntry(FrozenModel):
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 
-    def with_blocks(self, blocks: tuple[SliceBlock, ...]) -> TableEntry:
-        """Return a copy of this entry whose slices are placed on the chains in ``blocks``.
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a shallow, unvalidated copy, without this entry's cached properties."""
+        fields = {key: getattr(self, key) for key in TableEntry.model_fields}
+        return self.model_construct(**{**fields, **(update or {})})
 
-        Use this instead of `model_copy`, which would keep cached properties that describe the old
-        chains.
-        """
+    def with_blocks(self, blocks: tuple[SliceBlock, ...]) -> TableEntry:
+        """Return this entry with its slices placed on the chains in ``blocks``."""
+        if blocks == self.blocks:
+            return self
         fields = {key: getattr(self, key) for key in TableEntry.model_fields}
         return TableEntry.model_validate(fields | {"blocks": blocks})
+
+    @property
+    def elements(self) -> int:
+        """The number of elements in the arrays that clients see."""
+        return self.spec.elements if self.layout is None else self.layout.elements
+
+    @cached_property
+    def as_json(self) -> str:
+        """The entry as one line of JSON."""
+        return json.dumps(self.model_dump(mode="json"), separators=(",", ":"))
+
+    @cached_property
+    def holders(self) -> frozenset[int]:
+        """The indices of the members that hold a slice, or are receiving one."""
+        return frozenset(index for block in self.blocks for index in block.all_members)
+
+    @cached_property
+    def loads(self) -> tuple[tuple[int, int, int], ...]:
+        """The index of each of the `holders`, the elements that it holds, and those that it serves."""
+        held = Counter[int]()
+        served = Counter[int]()
+        for block in self.blocks:
+            elements = self.spec.size * block.slices // self.slices
+            held.update(dict.fromkeys(block.all_members, elements))
+            served[block.chain[0]] += elements
+        return tuple((index, held[index], served[index]) for index in held)
+
+    @cached_property
+    def placement(self) -> str | None:
+        """A key that is equal for tables that are placed alike; None while a replica catches up."""
+        if any(block.joining is not None or block.handoff for block in self.blocks):
+            return None
+        return repr((self.replicas, bool(self.spec.rows), [block[:2] for block in self.blocks]))
+
+    @cached_property
+    def fault(self) -> str | None:
+        """What is inconsistent about the entry, worded to follow the table's name, or else None."""
+        if self.slices != self.spec.slices:
+            return f"has {self.spec.slices} slices, but its blocks cover {self.slices}"
+        for block in self.blocks:
+            if not block.chain or len(set(block.all_members)) < len(block.all_members):
+                return f"has an invalid chain {block.all_members!r:.100}"
+        if not all(map(_is_valid_move, self.blocks)):
+            return "has a move that does not match its chain"
+        return None
 
     @cached_property
     def slices(self) -> int:

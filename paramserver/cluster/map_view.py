@@ -22,10 +22,12 @@ from paramserver.base import (
     hedged_request,
 )
 from paramserver.cluster.history import is_foreign
+from paramserver.cluster.layouts import digest_of
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.cluster.map_entries import Member
-from paramserver.cluster.messages import GetMap
+from paramserver.cluster.messages import GetLayout, GetMap
 from paramserver.errors import (
+    BadMessage,
     ClientClosed,
     NotReady,
     ParamserverError,
@@ -193,19 +195,22 @@ class RemoteMap:
         self._closed = True
         await cancel_and_wait(*filter(None, (self._poll_task, self._discovery)))
 
-    async def request[A](self, message: RequestMessage[A], timeout: float) -> A:
+    async def request[A](
+        self, message: RequestMessage[A], timeout: float, body: Sequence[bytes] = ()
+    ) -> A:
         """Send a request that any peer can serve, and return the first reply.
 
         Args:
             message: The request.
             timeout: Timeout per peer, in seconds.
+            body: The request's body.
 
         Raises:
             RequestFailed: No peer responded; the message names the first peer that failed.
             ParamserverError: A peer rejected the request.
         """
         return await self._try_peers(
-            lambda address: self._pool.request(address, message, timeout=timeout)
+            lambda address: self._pool.request(address, message, body, timeout=timeout)
         )
 
     async def refresh(self, timeout: float) -> None:
@@ -363,3 +368,27 @@ class RemoteMap:
             self._discovery = loop.create_task(discover(), name="discover the peers")
         if self._discovery is not None:
             await asyncio.wait({self._discovery}, timeout=MAX_RETRY_DELAY)
+
+
+async def fetch_layout(
+    pool: ConnectionPool, cluster_map: ClusterMap, name: str, timeout: float
+) -> bytes:
+    """Fetch the layout of a table whose entry has a `LayoutRef`, from any of its replicas.
+
+    Raises:
+        RequestFailed, NotReady: No replica that responds has it.
+    """
+    ref = cluster_map.tables[name].layout
+    assert ref is not None
+
+    async def fetch(member: Member) -> bytes:
+        body = memoryview(bytearray(ref.size))
+        await pool.request(
+            member.address, GetLayout(name, ref.digest), into=[body], timeout=timeout
+        )
+        layout = bytes(body)
+        if digest_of(layout) != ref.digest:
+            raise BadMessage(f"{member.name} has sent a damaged layout of table {name!r}")
+        return layout
+
+    return await hedged_request(map(fetch, cluster_map.replicas_of(name)), HEDGE_DELAY)

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, NamedTuple, TypedDict, get_args
 
 from pydantic import Field
 
-from paramserver.config import FOLDER_PATTERN
+from paramserver.config import FOLDER_PATTERN, MAX_LAYOUT_BYTES
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
@@ -20,6 +20,20 @@ class MapVersion(NamedTuple):
 
     timeline: RandomId = ""
     revision: int = 0
+
+
+class LayoutRef(NamedTuple):
+    """Stands for the names, shapes and dtypes of a table's arrays; see `paramserver.cluster.layouts`.
+
+    Attributes:
+        digest: The hash of their JSON.
+        size: Its length in bytes.
+        elements: The number of elements in the arrays.
+    """
+
+    digest: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
+    size: Annotated[int, Field(gt=0, le=MAX_LAYOUT_BYTES)]
+    elements: Count
 
 
 @message(1000)
@@ -60,11 +74,11 @@ class TablesChanged:
 
 @message(1005)
 class CreateTable(RequestMessage[TablesChanged]):
-    """Create a table. Any peer forwards this request to the leader.
+    """Create a table. Any peer forwards this request to the leader. Body: `SplitSpec.layout`.
 
     Attributes:
         name: The table name.
-        spec: A serialized `TableSpec`.
+        spec: A serialized `SplitSpec.spec`.
         exist_ok: Accept an existing table with the same spec.
         creation: A random idempotency token, by which the leader recognizes retries.
         cluster_id: The ID of the cluster that the client has been using, if it knows one.
@@ -343,8 +357,9 @@ class StoredTable(NamedTuple):
         manifest: The name of its newest manifest.
         time: When that checkpoint was taken, in Unix seconds.
         shards: The number of shards that held the table then.
-        spec: A serialized `TableSpec`.
+        spec: A serialized `SplitSpec.spec`.
         shutdowns: Those of the manifest.
+        layout: Its `SplitSpec.ref`.
     """
 
     name: str
@@ -355,6 +370,7 @@ class StoredTable(NamedTuple):
     shards: Count
     spec: dict[str, object]
     shutdowns: tuple[CleanShutdown, ...] = ()
+    layout: LayoutRef | None = None
 
 
 @message(1013)
@@ -385,3 +401,18 @@ class SetSpareHosts(RequestMessage[TablesChanged]):
     incarnation: int
     hosts: list[str]
     hosts_in_use: Size
+
+
+@message(1015)
+class StoreLayout(RequestMessage[Done]):
+    """Give a shard the layout of a table that the next map after ``base`` may add. Body: the layout."""
+
+    base: MapVersion
+
+
+@message(1016)
+class GetLayout(RequestMessage[Done]):
+    """Ask a replica of a table for the layout with this ``digest``. The reply's body is the layout."""
+
+    table: str
+    digest: Annotated[str, Field(max_length=32)]

@@ -184,6 +184,7 @@ if TYPE_CHECKING:
     )
     from paramserver.config.spec.shapes import (
         MAX_DEPTH,
+        MAX_LAYOUT_BYTES,
         SEQUENCE_TAGS,
         Shape,
         Shapes,

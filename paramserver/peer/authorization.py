@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from paramserver.cluster import ClusterMap
-from paramserver.cluster.messages import AwaitRestore, CreateTable, GetMap
+from paramserver.cluster.messages import AwaitRestore, CreateTable, GetLayout, GetMap
 from paramserver.config import AccessRole, Grant
 from paramserver.errors import PermissionDenied
 from paramserver.shard import messages as shard
+from paramserver.shard.compression.messages import ReleaseShadows
 
 
 class Permission(NamedTuple):
@@ -34,6 +35,7 @@ class Permission(NamedTuple):
 PERMISSIONS: dict[type, Permission] = {
     GetMap: Permission("reader", table_field=None),
     AwaitRestore: Permission("reader", table_field=None),
+    GetLayout: Permission("reader"),
     shard.CountUnloaded: Permission("reader"),
     # A compressed pull takes memory on the shard, and replaces the shadow of the worker that it names.
     shard.Pull: Permission(
@@ -46,6 +48,7 @@ PERMISSIONS: dict[type, Permission] = {
     shard.HoldStep: Permission("reader"),
     shard.ReleaseStep: Permission("reader", table_field=None),
     CreateTable: Permission("writer", table_field="name"),
+    ReleaseShadows: Permission("writer"),
     shard.Initialize: Permission("writer"),
     shard.ClaimTable: Permission("writer"),
     shard.WriteVersion: Permission("writer"),

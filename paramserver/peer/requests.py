@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import paramserver.cluster
 from paramserver.base import LONG_POLL_FRACTION, PeerId
-from paramserver.cluster import RESTORE_PENDING, Coordinator, MapView
+from paramserver.cluster import RESTORE_PENDING, Coordinator, MapView, join_spec
 from paramserver.cluster.messages import (
     AwaitRestore,
     CreateTable,
@@ -21,7 +21,6 @@ from paramserver.cluster.messages import (
     SetSpareHosts,
     TablesChanged,
 )
-from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady, Unsupported
 from paramserver.monitor import RequestMeter
 from paramserver.peer.authorization import authorize
@@ -162,7 +161,8 @@ class RequestRouter:
         """
         message = request.message
         name = message.name
-        spec = parse_table_spec(name, message.spec) if isinstance(message, CreateTable) else None
+        layout = bytes(request.body)
+        spec = join_spec(name, message.spec, layout) if isinstance(message, CreateTable) else None
         if self.leader is not None and self.leader.leads:
             if isinstance(message, DropTable):
                 assert self.restorer is not None
@@ -187,7 +187,8 @@ class RequestRouter:
         if leader is None or leader.name == self.me.name or forwarded:
             raise NotReady("the cluster currently has no leader: retry shortly")
         timeout = LONG_POLL_FRACTION * self.timeout
-        return Response(await self.pool.request(leader.address, message, timeout=timeout))
+        body = [layout] if layout else []
+        return Response(await self.pool.request(leader.address, message, body, timeout=timeout))
 
 
 def _link_of(report: ReportCaughtUp | ReportUnreachable) -> tuple[PeerId, PeerId]:

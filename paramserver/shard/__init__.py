@@ -12,6 +12,7 @@ which serves pulls and pushes, and then read `slice`.
     applier, jobs       the queue that runs work in order, and the arithmetic that it runs
     dedup               the detection of retried pushes, and the fencing of evicted workers
     holds               the BSP steps that are kept readable for pulls in progress
+    layouts             the names and shapes of the tables' arrays
     pinning, loading    the snapshot of a slice for a checkpoint, and the loading of one
     memory              the allocation and reuse of arrays, and the rule of who owns them
     dense/              updates of dense weights: deltas and their rule, BSP steps, published versions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from paramserver.base import PeerId
-from paramserver.cluster import ClusterMap, positions_of, table_bytes
+from paramserver.cluster import ClusterMap, ReplicaRole, changed_tables, positions_of, table_bytes
 from paramserver.config import shadow_bytes
 from paramserver.errors import (
     OutOfMemory,
@@ -15,6 +15,7 @@ from paramserver.rpc import (
     collect_handlers,
 )
 from paramserver.shard.applier import Applier
+from paramserver.shard.compression.departures import Departures
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.dense.transaction import StepTransaction, is_alone_at
 from paramserver.shard.handlers.control import ControlHandlers
@@ -44,6 +45,10 @@ class Shard:
         self._me = me
         self._applier = applier
         self._store = store
+        self._departures = Departures(applier, store)
+        store.on_shadows = self._departures.watch
+        self._map = ClusterMap()
+        self._dense_bytes: dict[str, int] = {}  # by table
         self._pulls = PullHandlers(me, applier, store, wait=wait)
         others = StepHandlers, PushHandlers, VersionHandlers, ControlHandlers
         self._groups = [self._pulls, *(group(me, applier, store, wait=wait) for group in others)]
@@ -55,7 +60,7 @@ class Shard:
     def handlers(self) -> dict[type, Handler]:
         """This service's request handlers by message type."""
         handlers: dict[type, Handler] = {}
-        for group in self._groups:
+        for group in (*self._groups, self._store.layouts, self._departures):
             handlers |= collect_handlers(group)
         return handlers
 
@@ -65,52 +70,55 @@ class Shard:
         A slice that is being handed off is kept until the new primary's snapshot replaces it, so
         that this peer can serve it again if the new primary fails first.
         """
-        assigned = cluster_map.primary_slices(*self._me)
+        changed = changed_tables(self._map, cluster_map)
+        self._map = cluster_map
+        self._store.layouts.apply_map(cluster_map)
         own = {member.host for member in cluster_map.members if member.id == self._me}
         has_neighbors = sum(member.host in own for member in cluster_map.members) > 1
-        for name in set(self._store.tables) - set(cluster_map.tables):
-            self._store.drop(name)
-        for name, entry in cluster_map.tables.items():
-            refs = [SliceRef(i, entry.chain_versions[i]) for i in assigned.get(name, [])]
-            table = self._store.tables.get(name)
-            if table is not None and table.attempt == entry.attempt:
-                refs += [
-                    SliceRef(i, DEMOTED)
-                    for i, position in positions_of(cluster_map, name, self._me).items()
-                    if position.awaits_handoff and i in table.slices
-                ]
-            if refs:
-                table = self._store.assign(name, entry.spec, entry.attempt, refs)
-                table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
-                table.replicas_here = len(positions_of(cluster_map, name, self._me))
-                is_shareable = entry.spec.has_dense_steps or entry.spec.is_versioned
-                table.buffers.shared = has_neighbors and is_shareable
-                if table.buffers.shared:  # the optimizer state is replaced in each step too
-                    table.buffers.capacity = (2 + state_count(table.optimizer.name)) * len(refs)
-                table.restoring = entry.storage is not None and entry.storage.restoring is not None
+        for name in changed:
+            if name in cluster_map.tables:
+                self._apply_entry(cluster_map, name, has_neighbors=has_neighbors)
             else:
                 self._store.drop(name)
+                self._store.staging.pop(name, None)
+                self._dense_bytes.pop(name, None)
+        self._store.memory.dense = sum(self._dense_bytes.values())
         self._pulls.release_lost_holds()
-        staging = self._store.staging
-        self._store.staging = {}
-        for name, entry in cluster_map.tables.items():
-            if entry.spec.has_dense_steps:
-                kept = staging.get(name)
-                if kept is None or kept.attempt != entry.attempt:
-                    kept = Staging(entry)
-                self._store.staging[name] = kept
-        if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
-            self._store.memory.dense = sum(
-                table_bytes(entry.spec, entry.replicas)
-                * len(positions_of(cluster_map, name, self._me))
-                // entry.slices
-                for name, entry in cluster_map.tables.items()
-            ) + sum(
-                shadow_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
-                for name, entry in cluster_map.tables.items()
-                if cluster_map.run_of(name) is not None
-            )
         self._applier.published.notify()
+
+    def _apply_entry(self, cluster_map: ClusterMap, name: str, *, has_neighbors: bool) -> None:
+        """Serve this peer's slices of one table, and account for their memory."""
+        entry = cluster_map.tables[name]
+        positions = positions_of(cluster_map, name, self._me)
+        assigned = [i for i, position in positions.items() if position.role is ReplicaRole.PRIMARY]
+        refs = [SliceRef(i, entry.chain_versions[i]) for i in assigned]
+        table = self._store.tables.get(name)
+        if table is not None and table.attempt == entry.attempt:
+            refs += [
+                SliceRef(i, DEMOTED)
+                for i, position in positions.items()
+                if position.awaits_handoff and i in table.slices
+            ]
+        if refs:
+            table = self._store.assign(name, entry.spec, entry.attempt, refs)
+            table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
+            table.replicas_here = len(positions)
+            is_shareable = entry.spec.has_dense_steps or entry.spec.is_versioned
+            table.buffers.shared = has_neighbors and is_shareable
+            if table.buffers.shared:  # the optimizer state is replaced in each step too
+                table.buffers.capacity = (2 + state_count(table.optimizer.name)) * len(refs)
+            table.restoring = entry.storage is not None and entry.storage.restoring is not None
+        else:
+            self._store.drop(name)
+        kept = self._store.staging.pop(name, None)
+        if entry.spec.has_dense_steps:
+            if kept is None or kept.attempt != entry.attempt:
+                kept = Staging(entry)
+            self._store.staging[name] = kept
+        size = table_bytes(entry.spec, entry.replicas) * len(positions) // entry.slices
+        if cluster_map.run_of(name) is not None:
+            size += shadow_bytes(entry.spec) * len(assigned) // entry.slices
+        self._dense_bytes[name] = size
 
     @property
     def busy_seconds(self) -> float:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from paramserver.config import TableSpec
 from paramserver.errors import BadMessage, Moved, UnknownTable
+from paramserver.rpc import Requester
 from paramserver.shard.dense.sums import Staging
+from paramserver.shard.layouts import Layouts
 from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory
 from paramserver.shard.slice import DEMOTED, Slice
@@ -18,12 +20,16 @@ class SliceStore:
 
     ``tables`` holds them by name, and ``memory`` accounts for the memory of their rows.
     ``staging`` has the staged sums of each BSP table, also if the shard holds only backups of it.
+    ``layouts`` has the names and shapes of the tables' arrays, which a `ShardTable.spec` may lack.
     """
 
     def __init__(self, memory: RowMemory | None = None) -> None:
         self.memory = memory or RowMemory()
         self.tables: dict[str, ShardTable] = {}
         self.staging: dict[str, Staging] = {}
+        self.layouts = Layouts()
+        self.on_shadows: Callable[[Requester, str, str], None] = lambda *_: None
+        """Called with the connection, the table and the worker of each compressed pull."""
 
     def __repr__(self) -> str:
         return f"<SliceStore of {list(self.tables.values())}>"

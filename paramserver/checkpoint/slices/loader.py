@@ -12,9 +12,9 @@ from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.messages import (
     DropStoredTable,
     ListStoredTables,
-    ListStoredTablesReply,
     LoadSlices,
     StoredSlice,
+    StoredTables,
     TransferStatus,
 )
 from paramserver.checkpoint.saved_map import read_saved_map
@@ -22,7 +22,7 @@ from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, restore
 from paramserver.checkpoint.slices.relay import FileRelay, RelayedFiles
 from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_advice
 from paramserver.checkpoint.tables.holders import list_holders
-from paramserver.cluster import MapView, TableStorage
+from paramserver.cluster import MapView, TableStorage, split_spec
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import Done, LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore
@@ -95,6 +95,7 @@ class SliceLoader:
         self._loading.remove(table)
 
     async def _load(self, table: ShardTable, stored: TableStorage) -> None:
+        layout = self.view.map.tables[table.name].layout
         checkpoints = self.calls.log(stored)
         position = (await self.calls.run(checkpoints.open, stored.segment)).newest
         # Other shards may have loaded a manifest that has been deleted since.
@@ -111,10 +112,13 @@ class SliceLoader:
 
         try:
             manifest = await self.calls.run(checkpoints.read, position)
-            if manifest.spec != table.spec:
+            split = split_spec(manifest.table_spec())
+            if (split.spec, split.ref) != (table.spec, layout) and manifest.spec != table.spec:
                 raise BadCheckpoint(
                     f"{checkpoints.location} holds another table than {table.name!r}"
                 )
+            if layout is not None:
+                self.store.layouts.add(split.layout)
             remaining = iter(_unloaded(table))  # shared, so that each slice is loaded by one task
             await gather_or_cancel(load(remaining) for _ in range(THREADS))
         except BadCheckpoint as error:
@@ -210,7 +214,7 @@ class SliceLoader:
         saved = await run(read_saved_map, storage)
         tables, errors = await run(list_tables, storage, in_use)
         document = saved.dump() if saved is not None else None
-        return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS], document, holders))
+        return Response(StoredTables(tables, errors[:MAX_ERRORS], document, holders).to_reply())
 
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:

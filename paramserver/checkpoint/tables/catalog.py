@@ -11,6 +11,7 @@ from collections.abc import Collection
 from paramserver.checkpoint.log import CheckpointLog, LogPosition
 from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.storage.directory import Directory
+from paramserver.cluster import split_spec
 from paramserver.cluster.messages import StoredTable
 from paramserver.config import FOLDER_PATTERN
 from paramserver.errors import BadCheckpoint, NotReady, UnsupportedFormat, UserError
@@ -61,7 +62,7 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
             continue
         try:
             manifest = log.read(newest)
-            spec = manifest.table_spec().model_dump(mode="json", exclude_defaults=True)
+            split = split_spec(manifest.table_spec())
         except UnsupportedFormat as error:
             errors.append(str(error))
             continue
@@ -70,8 +71,9 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
                 raise NotReady(f"a checkpoint in {log.location} was just replaced: retry") from None
             errors.append(str(with_advice(error, log)))
             continue
+        spec = split.spec.model_dump(mode="json", exclude_defaults=True)
         found = listing.next.segment, str(newest), manifest.time, manifest.shards, spec
-        tables.append(StoredTable(manifest.table, folder, *found, manifest.shutdowns))
+        tables.append(StoredTable(manifest.table, folder, *found, manifest.shutdowns, split.ref))
     return tables, errors
 
 

@@ -284,7 +284,7 @@ class _Checkpoint:
                 manifest = Manifest(
                     table=self._name,
                     owner=owner,
-                    spec=entry.spec,
+                    spec=self._store.layouts.whole_spec(self._name, entry),
                     time=started,
                     shards=len(primaries.replicas),
                     folder=self._id,

@@ -101,22 +101,23 @@ class HolderRecord:
             await self.view.changes.until(lambda: self.view.map is not cluster_map, POLL_INTERVAL)  # noqa: B023
 
     async def _update(self, cluster_map: ClusterMap) -> None:
-        folders = {
-            one: dict[str, None]() for chain in cluster_map.chains for one in chain.all_members
-        }
-        for name, entry in cluster_map.tables.items():
-            if entry.storage is not None and entry.storage.identity == self.calls.storage.identity:
-                for member in cluster_map.replicas_of(name):
-                    folders[member][entry.storage.folder] = None
-        is_restored = cluster_map.restored == self.calls.storage.identity
-        if own := next((member for member in folders if member.id == self.me), None):
+        identity = self.calls.storage.identity
+        replicas = cluster_map.all_replicas
+        is_restored = cluster_map.restored == identity
+        if own := next((member for member in replicas if member.id == self.me), None):
+            index = cluster_map.members.index(own)
+            folders = [
+                entry.storage.folder
+                for entry in cluster_map.tables.values()
+                if entry.storage and entry.storage.identity == identity and index in entry.holders
+            ]
             # Without any of these, the storage may be another cluster's.
-            if is_restored or folders[own] or self._written:
-                await self._write(own, [*folders[own]])
+            if is_restored or folders or self._written:
+                await self._write(own, folders)
         elif self._written is not None:
             await self._delete()
         # Once the map has all stored tables, it names every shard whose record still matters.
-        shards = {member.id for member in folders}
+        shards = {member.id for member in replicas}
         if is_restored and shards != self._others:
             await self.calls.run(_delete_all_but, self.calls.storage, shards)
             self._others = shards

@@ -22,6 +22,7 @@ from paramserver.checkpoint.messages import (
     Holder,
     ListStoredTables,
     ReportCheckpoints,
+    StoredTables,
 )
 from paramserver.cluster import (
     MAX_POLL_GAP,
@@ -158,9 +159,10 @@ class Restorer:
         self._turn += 1
         shard = shards[self._turn % len(shards)]
         identity = shard.storage or ""
-        stored = await self.pool.request(
+        reply = await self.pool.request(
             shard.address, ListStoredTables(), timeout=self.config.recovery_timeout
         )
+        stored = StoredTables.from_reply(reply)
         saved = parse_map(stored.saved_map) if stored.saved_map is not None else None
         self.leader.consult_storage(saved)
         if saved is not None and saved.cluster_id != before.cluster_id:

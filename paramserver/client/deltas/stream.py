@@ -201,6 +201,8 @@ class DeltaStream:
             task.cancel()
         await asyncio.gather(*self._in_flight, return_exceptions=True)
         self._in_flight = {}
+        if self._table.shadows is not None:
+            await self._table.shadows.release(self._table.router)
 
     async def _push(self, fragment: Fragment, *, wants_news: bool) -> float:
         """Push a fragment's delta, and return the seconds that this has taken."""

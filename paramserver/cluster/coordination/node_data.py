@@ -21,7 +21,7 @@ from paramserver.migrations import migrate_znode
 
 log = logging.getLogger(__name__)
 
-VERSION = 4
+VERSION = 5
 """Document format version that this release writes. A missing version means 1."""
 
 MAX_DEPTH = 64

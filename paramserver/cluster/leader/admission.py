@@ -28,6 +28,8 @@ BSP_VERSIONS = 3
 """Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
 STAGED_COPIES = 2
 """The most memory that a shard uses for staged sums, as a multiple of the whole table's weights."""
+MAX_COPIES = 16
+"""No table takes more memory than this multiple of its weights, apart from its staged sums."""
 MAX_IMBALANCE = 2
 """Slices that a shard may hold beyond its share of a balanced table."""
 ROW_HEADROOM = 2
@@ -66,7 +68,7 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
             barrier = name
         else:
             placed = _place(view, view.map, spec)
-            memory = _missing_memory(view, placed, spec)
+            memory = missing_memory(view, placed, spec.table_name)
             if memory:
                 reason = f"another run to free {memory}"
                 barrier = name
@@ -292,7 +294,7 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
     alone = view.map
     for run in view.map.runs:
         alone = alone.without_run(run)
-    if (memory := _missing_memory(view, _place(view, alone, spec), spec)) is not None:
+    if (memory := missing_memory(view, _place(view, alone, spec), spec.table_name)) is not None:
         return f"{memory}: add a shard, or raise its cluster.shard_memory"
     return None
 
@@ -309,18 +311,28 @@ def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterM
     return placed.with_reducers(spec.name, in_preferred_group(view, shards))
 
 
-def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
-    """Describe the first shard that lacks memory for a run in the map ``placed``, or return None."""
+def missing_memory(view: LeaderView, placed: ClusterMap, table: str) -> str | None:
+    """Describe the first shard that lacks memory for a new table in ``placed``, or return None."""
+    is_run = placed.run_of(table) is not None
+    if table not in placed.tables or not (is_run or placed.tables[table].spec.size):
+        return None  # an empty sparse table takes nothing, and is limited as it grows
+    row_bytes = {} if is_run else view.row_bytes
+    # Small tables fit even if each shard held all copies of them, which is much quicker to add up.
+    weights = ITEMSIZE * sum([entry.spec.size for entry in placed.tables.values()])
+    most = weights * (MAX_COPIES + STAGED_COPIES * len(placed.members)) + sum(row_bytes.values())
+    if all(peer.memory is None or most <= peer.memory for peer in view.present.values()):
+        return None
     total = Counter[Member]()
     own = Counter[Member]()
     for name, entry in placed.tables.items():
         on_primaries = _primary_bytes(view, placed, name)
         for chain in placed.chains_of(name):
-            size = table_bytes(entry.spec, len(chain.members)) * chain.slices // entry.slices
+            size = table_bytes(entry.spec, len(chain.members)) + row_bytes.get(name, 0)
+            size = size * chain.slices // entry.slices
             sizes = Counter(dict.fromkeys(chain.all_members, size))
             sizes[chain.members[0]] += on_primaries * chain.slices // entry.slices
             total.update(sizes)
-            if name == spec.table_name:
+            if name == table:
                 own.update(sizes)
     for shard, needed in own.items():
         limit = view.present[shard.name].memory

@@ -7,7 +7,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from paramserver.base import join_first
-from paramserver.cluster.leader.admission import place_table, schedule_runs, separate_workers
+from paramserver.cluster.layouts import digest_of, join_spec, split_spec
+from paramserver.cluster.leader.admission import (
+    missing_memory,
+    place_table,
+    schedule_runs,
+    separate_workers,
+)
 from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
 from paramserver.cluster.leader.reducers import place_reducers
@@ -16,10 +22,14 @@ from paramserver.cluster.leader.view import LeaderView, available_shards, is_reg
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import RunEntry
 from paramserver.config import TableSpec
-from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
+from paramserver.errors import NotReady, Rejected, ShardFull, SlicesLost, TableExists, UserError
 
 MAX_DIFFS = 5
 """Maximum number of differences between two table specs that an error message lists."""
+MAX_TABLES = 2000
+"""The number of tables beyond which a client can create no further one."""
+MAX_COMPRESSION = 16
+"""The factor by which a map counts as compressed at most, which bounds its size in memory."""
 
 
 @dataclass(slots=True)
@@ -100,6 +110,7 @@ def add_table(
     creation: int = 0,
     exist_ok: bool = True,
     any_rate: bool = False,
+    layout: bytes = b"",
 ) -> ClusterMap:
     """Return the cluster map with a new client table added.
 
@@ -114,17 +125,26 @@ def add_table(
         creation: Idempotency token of the request; 0 for none.
         exist_ok: Accept an existing table with the same spec.
         any_rate: Ignore the learning rates when comparing the specs.
+        layout: The existing table's layout, if the map lacks it and ``spec`` has another.
 
     Raises:
         TableExists: A table with this name exists and ``exist_ok`` is False or its spec differs.
-        Rejected: The map would exceed ``max_bytes``.
-        NotReady: The cluster has no available shard.
+        Rejected: The map would exceed ``max_bytes`` or `MAX_TABLES`.
+        ShardFull: A shard lacks the memory for the table.
+        NotReady: The cluster has no available shard, or ``layout`` is not the existing table's.
     """
     entry = view.map.tables.get(name)
+    split = split_spec(spec)
     if entry is not None:
         if creation and entry.creation == creation:
             return view.map
-        differences = _describe_differences(entry.spec, spec, any_rate=any_rate)
+        existing = entry.spec
+        if entry.layout is not None:
+            layout = layout or split.layout
+            if digest_of(layout) != entry.layout.digest:
+                raise NotReady(f"table {name!r} was created just now: retry")
+            existing = join_spec(name, dict(entry.spec), layout)
+        differences = _describe_differences(existing, spec, any_rate=any_rate)
         if exist_ok and not differences:
             return view.map
         if differences:
@@ -136,9 +156,27 @@ def add_table(
     shards = available_shards(view)
     if not shards:
         raise NotReady("the cluster has no shard to store a table: run `paramserver start`")
-    place = partial(view.map.with_table, name, spec, replicas=view.replicas, creation=creation)
+    if len(view.map.tables) >= MAX_TABLES:
+        raise Rejected(
+            f"cannot create table {name!r}: a cluster has at most {MAX_TABLES:,} tables; "
+            "`paramserver tables` lists them"
+        )
+    place = partial(
+        view.map.with_table,
+        name,
+        split.spec,
+        replicas=view.replicas,
+        creation=creation,
+        layout=split.ref,
+    )
     cluster_map = place_table(view, name, shards, place)
-    size = len(json.dumps(cluster_map.dump()))
+    if (memory := missing_memory(view, cluster_map, name)) is not None:
+        raise ShardFull(
+            f"cannot create table {name!r}: there is too little {memory}; add a shard, raise its "
+            "cluster.shard_memory, or drop a table"
+        )
+    unpacked = sum([len(entry.as_json) for entry in cluster_map.tables.values()])
+    size = max(len(json.dumps(cluster_map.dump())), unpacked // MAX_COMPRESSION)
     if size > max_bytes:
         raise Rejected(
             f"cannot create table {name!r}: the cluster map with {len(cluster_map.tables)} tables "

@@ -97,6 +97,8 @@ def absent_chains(
 
     Each item of the result is the table's name and the chain's members.
     """
+    if all(member.id in registered for member in cluster_map.all_replicas):
+        return []
     return [
         (name, chain.members)
         for name, entry in cluster_map.tables.items()
@@ -197,7 +199,9 @@ def restore_tables(
         segment = max(table.segment, entry.storage.segment if entry and entry.storage else 0) + 1
         spec = parse_table_spec(name, table.spec)
         cluster_map = cluster_map.without_table(name)
-        place = partial(cluster_map.with_table, name, spec, replicas=view.replicas)
+        place = partial(
+            cluster_map.with_table, name, spec, replicas=view.replicas, layout=table.layout
+        )
         cluster_map = place_table(view, name, shards, place)
         storage = TableStorage(
             identity=identity,

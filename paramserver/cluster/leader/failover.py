@@ -39,7 +39,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
 
     Returns ``view.map`` itself if nothing changes.
     """
-    load = _slice_counts(view.map)
+    load = Counter[Member]()  # which decides only who joins a chain, and not whether one does
     draining = {peer.member for peer in view.present.values() if peer.leaving}
     draining |= {view.present[shard.name].member for shard in view.cut_off}
     shards_of = cache(partial(shards_for, view))
@@ -81,6 +81,9 @@ def repair_chains(view: LeaderView) -> ClusterMap:
             load.update({joining: chain.slices} if joining is not None else {})
         return chain.repaired(members, joining)
 
+    if all(repair(chain) == chain for chain in view.map.distinct_chains):
+        return view.map
+    load = _slice_counts(view.map)
     return view.map.with_chains(repair)
 
 

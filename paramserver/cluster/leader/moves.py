@@ -70,7 +70,7 @@ def rebalance(view: LeaderView) -> ClusterMap:
     if in_doubt or any(s.id in view.unconfirmed for s in shards):
         return view.map
     available = set(shards)
-    chains = view.map.chains
+    chains = view.map.distinct_chains
     busy = [c for c in chains if c.in_transition and not available.isdisjoint(c.all_members)]
     if len(busy) >= MAX_MOVES or not all(chain.target for chain in busy):
         return view.map

@@ -27,6 +27,7 @@ from paramserver.base import (
     Clock,
     PeerId,
     Wakeup,
+    gather_or_cancel,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.documents import ABSENT
@@ -43,6 +44,7 @@ from paramserver.cluster.history import (
     refusal,
     stamped,
 )
+from paramserver.cluster.layouts import split_spec
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.durable import with_durable_table
 from paramserver.cluster.leader.failover import (
@@ -58,9 +60,16 @@ from paramserver.cluster.leader.spares import set_spare_hosts
 from paramserver.cluster.leader.view import LeaderView, is_registered
 from paramserver.cluster.map import ClusterMap, parse_map, read_map
 from paramserver.cluster.map_entries import RunEntry
-from paramserver.cluster.map_view import MapView
+from paramserver.cluster.map_view import MapView, fetch_layout
 from paramserver.cluster.member_info import MemberInfo
-from paramserver.cluster.messages import CreateTable, GetMap, MapVersion, ProbeReply, SetSpareHosts
+from paramserver.cluster.messages import (
+    CreateTable,
+    GetMap,
+    MapVersion,
+    ProbeReply,
+    SetSpareHosts,
+    StoreLayout,
+)
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec
@@ -292,11 +301,16 @@ class Leader:
         Raises:
             NotReady: This peer is not the leader, or the cluster has no shard.
             TableExists: A conflicting table with this name exists.
-            Rejected: The map would exceed its size limit.
+            Rejected: The map would exceed its limits, or a shard its memory.
             WrongCluster: This is another cluster.
         """
         name = request.name
         cluster_id = request.cluster_id
+        split = split_spec(spec)
+        entry = self.view.map.tables.get(name)
+        existing = b""
+        if entry is not None and entry.layout not in (None, split.ref):
+            existing = await fetch_layout(self.pool, self.view.map, name, PROBE_TIMEOUT)
 
         def create(view: LeaderView) -> ClusterMap:
             if cluster_id is not None and view.map.cluster_id not in (None, cluster_id):
@@ -312,10 +326,19 @@ class Leader:
                 creation=request.creation,
                 exist_ok=request.exist_ok,
                 any_rate=request.any_rate,
+                layout=existing,
             )
             return with_durable_table(view, added, name, time.time())
 
-        return await self.update_map(create)
+        async def send_layout(before: ClusterMap, after: ClusterMap) -> None:
+            if split.ref is not None and name not in before.tables:
+                message = StoreLayout(before.version)
+                await gather_or_cancel(
+                    self.pool.request(shard.address, message, [split.layout], timeout=PROBE_TIMEOUT)
+                    for shard in after.replicas_of(name)
+                )
+
+        return await self.update_map(create, before_write=send_layout)
 
     async def drop_table(self, name: str, attempt: int) -> MapVersion:
         """Remove one attempt of a table from the cluster map, if it is still there.
@@ -401,11 +424,15 @@ class Leader:
             except (Fenced, StoreError) as error:
                 raise NotReady(f"the leader cannot read the cluster map: {error}") from error
 
-    async def update_map(self, change: Callable[[LeaderView], ClusterMap]) -> MapVersion:
+    async def update_map(
+        self,
+        change: Callable[[LeaderView], ClusterMap],
+        before_write: Callable[[ClusterMap, ClusterMap], Awaitable[None]] | None = None,
+    ) -> MapVersion:
         """Apply the function ``change`` to the cluster's state, and store the map that it returns.
 
         The map is written only if it is newer than the stored map. This method returns the version of
-        the stored map afterward.
+        the stored map afterward. ``before_write`` is called with the old and the new map.
         """
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")
@@ -419,6 +446,8 @@ class Leader:
                     )
                 cluster_map = change(view)
                 if cluster_map.revision > view.map.revision or view.map_lost:
+                    if before_write is not None:
+                        await before_write(view.map, cluster_map)
                     cluster_map = await self._write(view, cluster_map, version)
             except (Fenced, StoreError) as error:
                 raise NotReady(f"the leader cannot write the cluster map: {error}") from error
@@ -666,7 +695,10 @@ class Leader:
             log.warning("the coordinator had lost the cluster map: recovered it from the peers")
         self._last_stored = cluster_map
         self._last_written = cluster_map.version
-        self.wake()
+        # A decision visits every table, and a client's new table leaves nothing urgent to decide.
+        adds_table = len(cluster_map.tables) == len(view.map.tables) + 1
+        if view.map_lost or cluster_map.runs != view.map.runs or not adds_table:
+            self.wake()
         return cluster_map
 
     def _members_by_id(self) -> dict[PeerId, MemberInfo]:

@@ -15,6 +15,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator
+from itertools import count
 from typing import Any
 
 Shapes = list[Any] | dict[str, object] | None
@@ -24,8 +25,12 @@ SEQUENCE_TAGS = ("list", "tuple")
 MAX_DEPTH = 32
 """The maximum nesting depth of dicts, lists and tuples."""
 MAX_DIMENSIONS = 32
-MAX_SHAPES_BYTES = 64 * 1024
-"""The maximum size of a table's shapes as JSON, which is stored in every cluster map."""
+MAX_ARRAYS = 16_384
+"""The maximum number of arrays in a table."""
+MAX_SHAPES_BYTES = 4 << 20
+"""The maximum size of a table's shapes as JSON."""
+MAX_LAYOUT_BYTES = MAX_SHAPES_BYTES + 16 * MAX_ARRAYS
+"""The maximum size of a table's shapes and dtypes as JSON."""
 
 
 def shapes_by_path(shapes: Shapes, size: int) -> dict[str, Shape]:
@@ -65,7 +70,7 @@ def check_shapes(shapes: object, size: int | None) -> None:
     """
     if shapes is None:
         return
-    _check(shapes, "", 0)
+    _check(shapes, "", 0, count(1))
     length = len(json.dumps(shapes))
     if length > MAX_SHAPES_BYTES:
         raise ValueError(
@@ -82,8 +87,8 @@ def check_shapes(shapes: object, size: int | None) -> None:
         raise ValueError(f"the arrays have {total} elements, not {size}")
 
 
-def _check(shapes: object, path: str, depth: int) -> None:
-    """Raise ValueError unless ``shapes`` are well formed."""
+def _check(shapes: object, path: str, depth: int, arrays: Iterator[int]) -> None:
+    """Raise ValueError unless ``shapes`` are well formed. ``arrays`` counts the arrays."""
     location = f"{path!r:.80}" if path else "the value"
     if depth > MAX_DEPTH:
         raise ValueError(f"dicts and lists are nested more than {MAX_DEPTH} levels deep")
@@ -93,10 +98,14 @@ def _check(shapes: object, path: str, depth: int) -> None:
                 raise ValueError(
                     f"{location} has the key {key!r:.80}: keys must be printable strings"
                 )
-            _check(inner, key_path(path, key), depth + 1)
+            _check(inner, key_path(path, key), depth + 1, arrays)
     elif isinstance(shapes, list) and shapes and shapes[0] in SEQUENCE_TAGS:
         for index, inner in enumerate(shapes[1:]):
-            _check(inner, index_path(path, index), depth + 1)
+            _check(inner, index_path(path, index), depth + 1, arrays)
+    elif next(arrays) > MAX_ARRAYS:
+        raise ValueError(
+            f"a table has at most {MAX_ARRAYS:,} arrays: concatenate some, or use several tables"
+        )
     elif (
         not isinstance(shapes, list)
         or len(shapes) > MAX_DIMENSIONS

@@ -259,6 +259,9 @@ class _Assessment:
         A table is judged by its replication chain with the fewest live members.
         """
         cluster_map = self._view.map
+        chains = cluster_map.distinct_chains
+        if all(sum(map(self._is_live, chain.members)) >= chain.replicas for chain in chains):
+            return
         worst: dict[ChainOwner, tuple[int, Chain]] = {}
         for chain in cluster_map.chains:
             live = sum(map(self._is_live, chain.members))

@@ -86,7 +86,7 @@ def estimate_row_bytes(cluster_map: ClusterMap, reports: Mapping[str, ShardRows]
     While slices move, some are reported twice or not at all, so the estimate uses the mean slice.
     """
     sizes = {}
-    for name, entry in cluster_map.tables.items():
+    for name, entry in cluster_map.tables.items() if reports else ():
         parts = [report["tables"][name] for report in reports.values() if name in report["tables"]]
         slices = sum(part["slices"] for part in parts)
         if slices:

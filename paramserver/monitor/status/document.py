@@ -271,7 +271,7 @@ def describe_tables(
         documents[name] = {
             "run": run.name if run is not None else None,
             "size": spec.size,
-            "elements": spec.elements,
+            "elements": entry.elements,
             "optimizer": "versioned" if spec.is_versioned else optimizer.name,
             "rows": describe_rows(cluster_map, name, rows),
             "slices": entry.slices,

@@ -6,4 +6,5 @@ The codecs themselves are in `paramserver_kernels`, and the worker's side of a c
     slices    encodes and decodes a table slice by slice, and keeps a worker's error feedback
     shadows   tracks the weights that each worker holds, so that a pull can send a difference
     service   decodes pushes and encodes pulls for the shard's request handlers
+    departures, messages   free the shadows of a client's worker that has left
 """

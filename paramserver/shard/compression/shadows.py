@@ -50,7 +50,7 @@ class Shadow:
 class SliceShadows:
     """A primary's record of the approximate weights (shadows) that workers hold of one slice.
 
-    `pull` and `release` are thread-safe.
+    `pull`, `free` and `release` are thread-safe.
     """
 
     def __init__(self, codec: SliceCodec, index: int) -> None:
@@ -145,6 +145,13 @@ class SliceShadows:
         """Mark a worker as gone, so that the next pull frees the shadows that only it holds."""
         if worker in self._held:
             self._released.add(worker)
+
+    def free(self, worker: str) -> None:
+        """Free the shadows that only this worker holds. Unlike `release`, this waits for any pull."""
+        with self._lock:
+            self._forget(worker)
+            if not self._held:
+                self._newest = None
 
     def _weights_of(self, shadow: Shadow, runner: CodecRunner) -> Floats:
         if shadow.payload is not None:

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.base import Floats
-from paramserver.config import find_nan
+from paramserver.config import PackedArray, find_nan
 from paramserver.errors import Fenced, NonFinite, Rejected
 from paramserver.shard.messages import COMMIT_SLICE, WRITER_IDS, ClaimTable, WriteVersion
 from paramserver.shard.slice import Slice
@@ -49,7 +49,11 @@ def claim_table(table: ShardTable, slice_: Slice, message: ClaimTable) -> None:
 
 
 def write_version(
-    table: ShardTable, slices: Sequence[Slice], message: WriteVersion, values: Floats
+    table: ShardTable,
+    slices: Sequence[Slice],
+    message: WriteVersion,
+    values: Floats,
+    layout: Sequence[PackedArray],
 ) -> None:
     """Store a version in the slices that lack it. On error, no slice changes.
 
@@ -58,6 +62,7 @@ def write_version(
         slices: The slices that the request lists.
         message: The request.
         values: The slices' concatenated weights, which are copied.
+        layout: The table's arrays.
 
     Raises:
         Fenced: Another writer has claimed the table.
@@ -69,7 +74,7 @@ def write_version(
     start = 0
     for slice_ in slices:
         words = values[start : start + slice_.size]
-        if find_nan(table.spec.layout, words, table.bounds[slice_.index]) is not None:
+        if find_nan(layout, words, table.bounds[slice_.index]) is not None:
             raise NonFinite(f"a version of table {table.name!r} contains NaN")
         if _is_new(slice_, message):
             table.raise_if_paused(slice_.n)

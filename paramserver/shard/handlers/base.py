@@ -144,9 +144,11 @@ class ShardHandlers:
         if pull.shadows:
             table.has_shadows = table.codec is not None
             extra = compressed.extra_copies(self._store)
-            return compressed.pull_reply(
+            reply = compressed.pull_reply(
                 self._applier, table, slices, pull, uncommitted=uncommitted, extra=extra
             )
+            self._store.on_shadows(request.connection, table.name, pull.worker)
+            return reply
         response = replies.pull_reply(
             slices, pull.step, uncommitted=uncommitted, ranges=pull.ranges
         )

@@ -57,7 +57,8 @@ class VersionHandlers(ShardHandlers):
     @handles(WriteVersion)
     def _write_version(self, request: Request[WriteVersion]) -> HandlerResult:
         table, slices = self._find_versioned(request)
-        write_version(table, slices, request.message, self._body(request, slices))
+        layout = self._store.layouts.packed_arrays(table)
+        write_version(table, slices, request.message, self._body(request, slices), layout)
         request.keep().release()  # the next body can arrive while this one is replicated
         self._applier.published.notify(table.name)
         response = Response(VersionReply(request.message.version))

@@ -28,6 +28,8 @@ from paramserver.cluster import (
     Replica,
     ReplicationLink,
     ReplicationSender,
+    changed_tables,
+    fetch_layout,
     positions_of,
 )
 from paramserver.cluster.messages import Problem
@@ -164,6 +166,8 @@ class Replicator:
 
     def __post_init__(self) -> None:
         self._tables: dict[str, ReplicatedTable] = {}
+        self._in_transition: dict[str, ReplicatedTable] = {}  # those with a replica that catches up
+        self._map = ClusterMap()
         self.counters = ReplicationCounters()
         self._sender = ReplicationSender(self.pool, self.view, self.monitor, self._send_next)
         self._leases = LeaseRenewer(
@@ -182,7 +186,15 @@ class Replicator:
         """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
         own = {member.host for member in cluster_map.members if member.id == self.me}
         remote = {member.id for member in cluster_map.members if member.host not in own}
-        for name, entry in cluster_map.tables.items():
+        changed = changed_tables(self._map, cluster_map)
+        self._map = cluster_map
+        for name in changed:
+            entry = cluster_map.tables.get(name)
+            self._in_transition.pop(name, None)
+            if entry is None:
+                del self._tables[name]
+                self.monitor.forget(ChainOwner("table", name))
+                continue
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
                 replicated = ReplicatedTable(
@@ -194,6 +206,8 @@ class Replicator:
                     self._leases.sender.wake,
                 )
                 self._tables[name] = replicated
+            if any(chain.in_transition for chain in cluster_map.chains_of(name)):
+                self._in_transition[name] = replicated
             is_replayable = entry.spec.has_dense_steps or entry.spec.has_compressed_deltas
             replicated.remote = remote if is_replayable else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
@@ -201,9 +215,6 @@ class Replicator:
             if table is not None:
                 table.replication = replicated
             replicated.reconfigure(positions_of(cluster_map, name, self.me), table)
-        for name in set(self._tables) - set(cluster_map.tables):
-            del self._tables[name]
-            self.monitor.forget(ChainOwner("table", name))
         self.applier.published.notify()
 
     def problems(self) -> list[Problem]:
@@ -432,7 +443,7 @@ class Replicator:
     def _catch_up_statuses(self) -> list[CatchUpStatus]:
         """Return the status of each successor that is catching up, aggregated by table."""
         statuses = self.run_catch_up()
-        for name, replicated in self._tables.items():
+        for name, replicated in self._in_transition.items():
             groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
             for replica in (local.replica for local in replicated.slices.values()):
                 chain_version, _, successor, *_ = replica.position
@@ -469,7 +480,8 @@ class Replicator:
 
     @handles(ReplicateSlices)
     def _receive(self, request: Request[ReplicateSlices]) -> HandlerResult:
-        if any(map(self._takes_time, request.message.batches)):
+        message = request.message
+        if any(map(self._takes_time, message.batches)) or self.store.layouts.lacks(message.table):
             return self._receive_when_ready(request)
         return self._store_batches(request, {}, mismatched=False)
 
@@ -495,6 +507,7 @@ class Replicator:
         wait = LONG_POLL_FRACTION * self.timeout
         revision = max([batch.chain_version for batch in batches])
         await self.view.changes.until(lambda: self.view.map.revision >= revision, wait)
+        await self._fetch_layout(request.message, wait)
         if any(batch.prev_index is None for batch in batches):
             await self._warm_up(request.message.table, wait)
         if any(map(self._has_many_rows, batches)):
@@ -509,6 +522,18 @@ class Replicator:
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
+
+    async def _fetch_layout(self, message: ReplicateSlices, timeout: float) -> None:
+        """Get a table's layout before its first batch; see `paramserver.cluster.layouts`.
+
+        During a restore, no replica may have it yet. It then comes before the first weights.
+        """
+        if not self.store.layouts.lacks(message.table):
+            return
+        storage = self._map.tables[message.table].storage
+        is_restoring = storage is not None and storage.restoring is not None
+        if not is_restoring or any(batch.arrays for batch in message.batches):
+            self.store.layouts.add(await fetch_layout(self.pool, self._map, message.table, timeout))
 
     async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[UpdateReplay, bool]]:
         """Recompute the steps and deltas in a replication message, without changing any replica.

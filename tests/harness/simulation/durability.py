@@ -67,6 +67,11 @@ SMALL_PARTS = (
     ("paramserver.checkpoint.slices.files.FILE_BYTES", 128),
 )
 """Limits under which a slice's few rows are stored in several files, while pushes go on."""
+LARGE_MAP = (
+    ("paramserver.cluster.layouts.MAX_INLINE_BYTES", 0),
+    ("paramserver.cluster.map.MAX_PLAIN_TABLES", 0),
+)
+"""Limits under which the table's layout is kept outside the cluster map, and its entry in a page."""
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
@@ -171,7 +176,8 @@ class DurableScenario:
         is_spread = scenario.slices > 1 and scenario.shards > 1
         if is_spread and (rows or scenario.mode != "bsp") and random.random() < 0.8:
             faults.insert(random.randint(0, len(faults)), "refuse")
-        return replace(scenario, faults=tuple(faults))
+        limits = scenario.limits + (LARGE_MAP if seed % 2 and not rows else ())
+        return replace(scenario, faults=tuple(faults), limits=limits)
 
 
 class DurableCluster:

@@ -33,6 +33,7 @@ READS = {
     "AwaitRestore",
     "AwaitVersion",
     "CountUnloaded",
+    "GetLayout",
     "GetMap",
     "HoldStep",
     "ListRows",
@@ -48,6 +49,7 @@ WRITES = {
     "Initialize",
     "Push",
     "PushSums",
+    "ReleaseShadows",
     "WriteVersion",
 }
 

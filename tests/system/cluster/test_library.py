@@ -122,7 +122,7 @@ def test_optimizer_with_phases(client: SyncClient) -> None:
     assert table.pull().tolist() == [-2, -2]  # 2 * (1 - 0.5), and nothing of the first push
     client.create_table("t", np.zeros(2), optimizer=optimizer, exist_ok=True)
     with pytest.raises(
-        TableExists, match=r"; optimizer.momentum \[\[0, 0.5\], .*; optimizer.l1 0.5"
+        TableExists, match=r"with optimizer.momentum \[\[0, 0.5\], .*; optimizer.l1 0.5"
     ):
         client.create_table("t", np.zeros(2), exist_ok=True)
 

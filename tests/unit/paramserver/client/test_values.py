@@ -192,7 +192,7 @@ def test_invalid_initial_value_is_rejected() -> None:
         ({"a": {"\n": np.ones(2)}}, r"'a' has the key '\n'"),
         ({"a.b": 1.0, "a": {"b": 2.0}}, "two arrays have 'a.b'"),
         (endless, "at most 32 levels of nesting"),
-        ({"x" * 99 + str(i): 1.0 for i in range(1000)}, f"the limit is {MAX_SHAPES_BYTES}"),
+        ({"x" * 9999 + str(i): 1.0 for i in range(500)}, f"the limit is {MAX_SHAPES_BYTES}"),
     ]:
         with pytest.raises(UserError) as caught:
             spec_of(value)

@@ -59,7 +59,7 @@ def test_newer_version_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     reader.decode(newer)
     assert len(caplog.records) == 1
     assert (
-        "a newer release writes this cluster's documents (version 5; supported: 4)" in caplog.text
+        "a newer release writes this cluster's documents (version 6; supported: 5)" in caplog.text
     )
 
 
