@@ -18,7 +18,7 @@ nav:
       - tutorials/pytorch.md
       - tutorials/language-model.md
   - Pull and push from your own code:
-      - how-to/library.md
+      - how-to/client.md
       - how-to/sparse-tables.md
       - how-to/publish-weights.md
       - how-to/durable-tables.md
@@ -35,6 +35,7 @@ nav:
       - how-to/sparse-features.md
       - how-to/images.md
       - how-to/recipes.md
+      - how-to/library.md
       - how-to/models.md
       - how-to/search.md
       - how-to/devices.md
