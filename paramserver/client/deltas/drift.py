@@ -15,6 +15,10 @@ For example, four workers with Adam start at 1, and stay between 0.5 and 2. For 
 bounds are 1. Weights that start at zero have a drift of 1, so they train near the floor until they have
 grown.
 
+An exchange averages the weights, but not the momenta, which keep the workers apart for
+`RESPONSE_STEPS`. So a factor above 1 needs a drift that would stay below the limit for that many steps.
+With cycles of 3 steps, the factor thus exceeds 1 only while the drift is below 0.03.
+
 SGD can diverge within a few steps, long before a cycle ends. So each of its gradients is also clipped
 to what carries the worker `MAX_DRIFT` away, but not below the floor. Later steps make up the excess.
 """
@@ -105,13 +109,18 @@ class DriftControl:
         # If the others have run away, as from a slow worker, a lower rate would not bring it nearer.
         distance = min(apart, moved)
         self.drift = distance / max(self.norm, distance) if distance else 0.0
-        wanted = MAX_DRIFT / max(self.drift, MAX_DRIFT / MAX_GROWTH)
-        # Going at most half of the way keeps the factor from oscillating.
-        self.set_factor(self.factor * wanted ** (self._steps / (self._steps + RESPONSE_STEPS) / 2))
+        with_momentum = self.drift * RESPONSE_STEPS / min(self._steps or 1, RESPONSE_STEPS)
+        self.set_factor(max(self._adjusted(with_momentum), min(self._adjusted(self.drift), 1.0)))
         # The next cycle may be longer. A short one does not end a momentum, which is never averaged.
         self._horizon = max(self._steps, self._horizon / 2, RESPONSE_STEPS)
         self.restart()
         return True
+
+    def _adjusted(self, drift: float) -> float:
+        """Return the next factor, if the cycle that has just ended had this ``drift``."""
+        wanted = MAX_DRIFT / max(drift, MAX_DRIFT / MAX_GROWTH)
+        # Going at most half of the way keeps the factor from oscillating.
+        return self.factor * math.pow(wanted, self._steps / (self._steps + RESPONSE_STEPS) / 2)
 
     def restart(self) -> None:
         """Begin to measure a new cycle."""

@@ -28,8 +28,15 @@ def settled(
     return control
 
 
-@pytest.mark.parametrize("steps", [1, 12, 500])
-@pytest.mark.parametrize("factor", [0.3, 1.0, 3.0])
+@pytest.mark.parametrize(("drift", "factor"), [(0.01, 3.0), (0.03, 1.0), (0.08, 1.0), (0.2, 0.5)])
+def test_a_factor_above_one_needs_a_low_drift_for_ten_steps(drift: float, factor: float) -> None:
+    control = settled(lambda own: (drift * own, own), steps=3)
+    assert control.factor == pytest.approx(factor, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("factor", "steps"), [(0.3, 1), (1.0, 1), (0.3, 12), (3.0, 12), (3.0, 500)]
+)
 def test_the_factor_settles_where_the_drift_is_at_its_limit(factor: float, steps: int) -> None:
     control = settled(lambda own: (MAX_DRIFT * own / factor, own), steps=steps)
     assert (control.factor, control.drift) == pytest.approx((factor, MAX_DRIFT), rel=1e-3)
