@@ -91,6 +91,8 @@ class Layout:
         ]
         self._nodes: dict[str, _Node] = {}
         self._root = self._index([spec.size] if spec.shapes is None else spec.shapes, "", 0)
+        is_plain = self._root.kind == "array" and not spec.is_versioned
+        self._plain_shape = self._shapes[0] if is_plain else None  # of a table that is one array
 
     def _index(self, shapes: Any, path: str, first: int) -> _Node:
         """Return the node at ``path``, which begins at array ``first``, and add it by its path."""
@@ -125,6 +127,14 @@ class Layout:
         """
         if type(value) is Gradient:
             return value
+        if (
+            type(value) is np.ndarray
+            and value.shape == self._plain_shape
+            and value.dtype is _FLOAT32
+        ):
+            flat = value.ravel()
+            if is_finite(flat):
+                return Gradient([flat])
         if self._root.kind == "array" or value is None or self.spec.is_versioned:
             return Gradient([flatten(self._name, value, self.spec)])
         found: dict[int, Any] = {}
@@ -233,10 +243,10 @@ class Layout:
         if wanted is not None:
             found = {at: self._view(flat, at, wanted.selection) for at in wanted.indices}
             return {name: self._build(node, found) for name, node in wanted.nodes.items()}
+        if self._plain_shape is not None:
+            return flat if len(self._plain_shape) == 1 else flat.reshape(self._plain_shape)
         if self.spec.is_versioned:
             arrays = [self._view(flat, at, None) for at in range(len(self._paths))]
-        elif self.spec.shapes is None:
-            return flat
         else:
             arrays = [flat[at] if to is None else flat[at].reshape(to) for at, to in self._views]
         return self._build(self._root, arrays)

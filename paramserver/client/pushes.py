@@ -141,9 +141,10 @@ class NumberedPush:
         values = self.values
         news = self.news
         selection = values.selection if isinstance(values, Gradient) else None
-        return Push(
+        return Push(  # keywords would take twice as long
             call.router.table,
-            *self.me,
+            self.me.name,
+            self.me.incarnation,
             self.sequence,
             self.window.acknowledged_below,
             self.scale,
@@ -156,7 +157,8 @@ class NumberedPush:
             self.is_delta,
             self.workers,
             self.length,
-            return_weights=news is not None,
-            ranges=None if selection is None else selection.within(group.start, group.stop),
-            returned=None if news is None else news.buffer.ranges(group.start, group.stop),
+            news is not None,
+            (),
+            None if selection is None else selection.within(group.start, group.stop),
+            None if news is None else news.buffer.ranges(group.start, group.stop),
         )

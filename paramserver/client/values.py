@@ -36,7 +36,6 @@ from paramserver.errors import NonFinite, Rejected, UserError
 from paramserver.shard.messages import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite
 
-_FLOAT32 = np.dtype(np.float32)
 MAX_EXACT_INTEGER = 1 << 24
 """float32 represents all integers up to this magnitude exactly."""
 MAX_COUNT = 1 << 53
@@ -241,10 +240,6 @@ def flatten(table: str, value: object, spec: TableSpec) -> Floats:
     """
     if spec.is_versioned:
         raise Rejected(f"table {table!r} is versioned: call publish() to change it")
-    if type(value) is np.ndarray and value.dtype is _FLOAT32 and value.shape == spec.arrays.get(""):
-        flat = value.ravel()
-        if is_finite(flat):
-            return flat
     known = spec.shapes if spec.shapes is not None else [spec.size]
     return concatenate(table, split_value(table, value, known)[1], spec)
 

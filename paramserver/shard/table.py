@@ -85,6 +85,10 @@ class ShardTable:
         self.spec = spec
         self.attempt = attempt
         self.has_steps = spec.consistency == "bsp"
+        self.has_plain_updates = not (
+            self.has_steps or spec.state or spec.rows or spec.optimizer.phases
+        )
+        """True if each push is one call of the optimizer for a whole slice."""
         self.bounds = spec.bounds
         self.codec = SliceCodec(spec) if spec.compression is not None else None
         # A table of deltas takes a share of the memory for shadows only from its first compressed pull.

@@ -93,10 +93,9 @@ def apply_directly(
         Quarantined: The update raised an unexpected error.
     """
     current = slice_.current
-    spec = table.spec
-    if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
+    if current is None or table.stopped or not table.has_plain_updates:
         return None
-    if spec.rows or slice_.skips or message.ranges is not None:
+    if slice_.skips or message.ranges is not None:
         return None
     worker = PeerId(message.worker, message.incarnation)
     sequence = message.sequence
@@ -104,7 +103,7 @@ def apply_directly(
     if table.dedup.check(worker, sequence, below) is not UNSEEN:
         return None
     table.dedup.raise_if_forgotten(worker, message.ticket)
-    rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
+    rate, momentum, step = table.spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
     if step == 1 and slice_.state:
         return None
     momentum = 0.0 if message.workers > 1 else momentum

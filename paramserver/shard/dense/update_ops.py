@@ -256,12 +256,15 @@ def _skipping_ops(update: Update, used: list[tuple[int, int]], slice_: Slice) ->
 
 def _subrange(update: Update, start: int, stop: int, missed: int = 0) -> Update:
     """Return ``update`` restricted to the elements ``start:stop``, which have ``missed`` updates."""
-    return replace(
-        update,
-        step=max(update.step - missed, 1),
-        weights=update.weights[start:stop],
-        out=update.out[start:stop],
-        state=tuple(array[start:stop] for array in update.state),
-        gradient=update.gradient[start:stop],
-        addend=None if update.addend is None else update.addend[start:stop],
+    return Update(  # `replace` would take twice as long, and a slice may have thousands of tensors
+        update.weights[start:stop],
+        update.out[start:stop],
+        tuple([array[start:stop] for array in update.state]),
+        update.gradient[start:stop],
+        update.scale,
+        update.rate,
+        max(update.step - missed, 1),
+        update.bounded,
+        update.momentum,
+        None if update.addend is None else update.addend[start:stop],
     )

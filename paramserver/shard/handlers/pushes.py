@@ -45,6 +45,8 @@ class PushHandlers(ShardHandlers):
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
+        if not request.message.encoded:
+            return self._decoded_push(request, None)
         return self._after_decoding(request, 1, partial(self._decoded_push, request))
 
     def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
@@ -69,9 +71,9 @@ class PushHandlers(ShardHandlers):
         staleness = apply_directly(table, message, slices[0], values, runner) if runner else None
         if staleness is not None:
             outcome = PushReply(True, 0, staleness, 1, table.dedup.ticket)
-            reply = partial(self._reply, request, table, slices, outcome)
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
-                return reply()
+                return self._reply(request, table, slices, outcome)
+            reply = partial(self._reply, request, table, slices, outcome)
             return self._after_commit(request, table, slices, reply)
         push = SequencedPush(table, message, slices, values, *rows, payloads=payloads)
         if push.has_job:
@@ -132,7 +134,10 @@ class PushHandlers(ShardHandlers):
             request.require_room(body=body)
         except Overloaded:  # an error would make the worker send its push again
             return Response(outcome)
-        return Response(replace(outcome, versions=versions), body)
+        outcome.versions.extend(
+            versions
+        )  # `replace` would take a twentieth of a small request's time
+        return Response(outcome, body)
 
     async def _reply_with_shadows(
         self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], outcome: PushReply

@@ -102,3 +102,21 @@ def test_restored_table_continues_bit_identically() -> None:
     for one in (shard, other):
         one.finish(one.push(A, 2, 3.0))
     np.testing.assert_array_equal(shard.weights(), other.weights())
+
+
+@pytest.mark.parametrize(
+    "skips",
+    [[[1023, 1]], [[1024, 4]], [[1024, -1]], [[1025, 1], [-1, 0]], [1024, 1], [[1024.0, 1]]],
+)
+def test_mismatched_step_counts_are_rejected(skips: list[object]) -> None:
+    shard = FakeShard(optimizer=Optimizer(name="adam"))
+    shard.load_table(shard.table.spec, attempt=2)
+    slice_ = shard.slices[0]
+    tensors = dict.fromkeys(("weights", "state.0", "state.1"), np.zeros(slice_.size, np.float32))
+    with pytest.raises(BadCheckpoint, match="step counts"):
+        load_snapshot(
+            shard.table, slice_, SliceSnapshot(3, 0, tensors | {"skips": np.array(skips)})
+        )
+    fitting = tensors | {"skips": np.array([[1024, 3]])}
+    load_snapshot(shard.table, slice_, SliceSnapshot(3, 0, fitting))
+    assert slice_.skips == ((1024, 3),)
