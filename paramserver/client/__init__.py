@@ -6,6 +6,8 @@ does, using this package). Start reading at `connect`, and then read `table` and
     connect           connects to a cluster, and creates, opens and drops tables
     table, sparse     the handles to a dense table and to a sparse table
     sync, thread      blocking versions of the client and of the handles, and their event loop
+    signals           defers signal handlers while a caller runs that loop
+    forwarding        reaches a peer at the given address, if it advertises another
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     layout, selection find a table's arrays by name, and the elements that a call moves

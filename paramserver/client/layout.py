@@ -27,7 +27,6 @@ from paramserver.client.values import (
 )
 from paramserver.config import ITEMSIZE, SEQUENCE_TAGS, TableSpec, index_path, key_path
 from paramserver.errors import UserError
-from paramserver.shard.messages import MAX_RANGES
 from paramserver_kernels.engine.magnitude import is_finite
 
 MIN_UNJOINED_SIZE = 1 << 13
@@ -209,11 +208,6 @@ class Layout:
                 found[child.first] = item
 
     def _select(self, indices: Iterable[int]) -> Selection:
-        if len(self._paths) > MAX_RANGES:
-            raise UserError(
-                f"table {self._name!r} has over {MAX_RANGES:,} arrays, so it moves only whole: divide "
-                "them among several tables"
-            )
         return Selection([self._ranges[at] for at in indices])
 
     # Pulls

@@ -12,11 +12,17 @@ import numpy.typing as npt
 from paramserver.base import aligned
 from paramserver.client.selection import Selection
 from paramserver.config import TableSpec
+from paramserver.shard import ArrayPool
 from paramserver.shard.messages import PushReply, Ranges, SliceVersion
+
+MIN_REUSED_SIZE = 1 << 20
+"""The size, in elements, from which a result's page faults cost enough to keep its memory for reuse."""
 
 
 class PulledTable:
     """A reusable buffer for pulling a table.
+
+    With a ``pool``, a large whole table gets the memory of earlier weights that nobody refers to.
 
     Attributes:
         selection: The elements to pull, or None for all.
@@ -27,10 +33,16 @@ class PulledTable:
         not_ready: If the last pull returned no weights, the reason that a shard gave.
     """
 
-    def __init__(self, spec: TableSpec, selection: Selection | None = None) -> None:
+    def __init__(
+        self, spec: TableSpec, selection: Selection | None = None, pool: ArrayPool | None = None
+    ) -> None:
         slices = spec.slices
         self.selection = selection
-        self.weights = aligned(spec.size if selection is None else selection.size)
+        size = spec.size if selection is None else selection.size
+        if size >= MIN_REUSED_SIZE and selection is None and pool is not None:
+            self.weights = pool.empty(size)
+        else:
+            self.weights = aligned(size)
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.committed = 0

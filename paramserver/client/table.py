@@ -42,7 +42,7 @@ from paramserver.errors import (
     ShardFull,
     UserError,
 )
-from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
+from paramserver.shard import ArrayPool, EncodedGradient, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import Initialize
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.magnitude import euclidean_norm
@@ -85,6 +85,7 @@ class TableClient:
         self.shadows: ShadowClient | None = None
         self.named_tuples: NamedTuples = {}  # `Client.create_table` sets them
         self._window = PushWindow()
+        self._results = ArrayPool(capacity=1)
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
@@ -206,7 +207,7 @@ class TableClient:
                 raise UserError(f"table {self.name!r} has no steps: call wait_for_version()")
             self._step, weights = await self._pull_version(wanted)
             return weights
-        buffer = PulledTable(layout.spec, wanted and wanted.selection)
+        buffer = PulledTable(layout.spec, wanted and wanted.selection, self._results)
         slices = wanted and wanted.selection.slices(layout.spec.bounds)
         if step is None and layout.spec.consistency != "bsp":
             await pull_slices(self.router, buffer, slices, None)
@@ -476,7 +477,7 @@ class TableClient:
         layout = self._layout
         values = layout.gather(gradient)
         wanted = layout.find(names)
-        buffer = PulledTable(layout.spec, wanted and wanted.selection)
+        buffer = PulledTable(layout.spec, wanted and wanted.selection, self._results)
         slices = wanted and wanted.selection.slices(layout.spec.bounds)
         news = News(buffer, None, set(slices or range(len(buffer.versions))))
         await self.push_checked(values, scale=scale, learning_rate=learning_rate, news=news)

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from paramserver.shard.dedup import MAX_UNACKED
     from paramserver.shard.dense.transaction import StepTransaction
     from paramserver.shard.loading import load_rows, require_room
-    from paramserver.shard.memory import allocate_resident
+    from paramserver.shard.memory import ArrayPool, allocate_resident
     from paramserver.shard.pinning import (
         WEIGHTS_TENSOR,
         PinAtWork,

@@ -22,7 +22,7 @@ MAX_PULL_BYTES = 32 << 20
 MAX_LISTED_ROWS = 1 << 17
 MAX_HOLD_SECONDS = 3600.0
 MAX_RANGES = 1 << 14
-"""The most tensors of a table that is pushed or pulled in part."""
+"""The most ranges in a request or a slice, which is as many as a table may have arrays."""
 MAX_MISSING = 6
 """The number of missing microbatches that a reply lists."""
 COMMIT_SLICE = 0

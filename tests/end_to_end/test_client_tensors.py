@@ -12,9 +12,12 @@ import numpy as np
 import pytest
 
 from paramserver import Optimizer, connect_sync
+from paramserver.client.results import MIN_REUSED_SIZE
 from paramserver.client.sync import SyncClient, SyncTable
+from paramserver.config.spec.shapes import MAX_ARRAYS
 from paramserver.errors import DeadlineExceeded, NonFinite, UserError
 from paramserver.rpc.pool import ConnectionPool
+from paramserver.shard.messages import MAX_RANGES
 from tests.harness.partial_updates import (
     ONES,
     PerTensorOptimizer,
@@ -166,6 +169,19 @@ def test_ten_thousand_tensors(create: Any) -> None:
     table.push([one if index % 2 else None for index, one in enumerate(ones)])
     pulled = table.push_pull(ones, [f"[{index}]" for index in range(0, 10_000, 3)])
     np.testing.assert_allclose([*pulled.values()], [[0.5] * 2, [0] * 2] * 1667, atol=1e-5)
+
+
+def test_every_array_of_a_table_may_have_its_own_range() -> None:
+    assert MAX_RANGES >= MAX_ARRAYS
+
+
+def test_a_large_result_is_reused_only_when_no_view_of_it_is_left(create: Any) -> None:
+    ones = {"w": np.ones(MIN_REUSED_SIZE, np.float32), "b": np.ones(2, np.float32)}
+    table = create(ones, optimizer=SUBTRACT, min_slice_bytes=None)
+    kept = table.pull()["w"][:2]
+    addresses = {table.push_pull(ones)["w"].ctypes.data for _ in range(3)}
+    assert kept.tolist() == [1, 1]
+    assert len(addresses) == 1
 
 
 class Weights(NamedTuple):

@@ -93,7 +93,7 @@ def intersect(first: Pairs, second: Pairs) -> list[tuple[int, int]]:
 def require_few_edges(skips: Skips, *pushed: Ranges | None) -> None:
     """Raise `Rejected` if updates of the ``pushed`` ranges could divide a slice into too many parts.
 
-    This bounds its skips, which must fit in a message. The library checks its tensors beforehand.
+    This bounds its skips, which must fit in a message. No table has that many tensors.
     """
     edges = {*accumulate([length for length, _ in skips])}
     for ranges in pushed:
