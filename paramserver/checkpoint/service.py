@@ -28,6 +28,11 @@ log = logging.getLogger(__name__)
 
 PROBE_INTERVAL = 5.0
 """Seconds between a shard's checks that its storage is reachable and still mounted."""
+MAX_SAVING = 64
+"""The number of tables that a shutdown saves at a time.
+
+The requests that wait for their checkpoints must leave room on a connection for those that take them.
+"""
 
 
 class CheckpointService:
@@ -145,7 +150,13 @@ class CheckpointService:
 
     async def save(self, tables: Iterable[str]) -> None:
         """Pause durable tables and take their last checkpoints, after `begin_shutdown`."""
-        await asyncio.gather(*map(self._save, tables))
+        slots = asyncio.Semaphore(MAX_SAVING)
+
+        async def save(name: str) -> None:
+            async with slots:
+                await self._save(name)
+
+        await asyncio.gather(*map(save, tables))
 
     async def release(self) -> None:
         """Record in the storage that this shard no longer holds tables; call this after `save`.

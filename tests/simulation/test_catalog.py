@@ -12,7 +12,7 @@ from paramserver.config import Optimizer, SparseOptimizer
 from paramserver.errors import TableExists
 from tests.harness.simulation.durability import DurableCluster
 from tests.harness.versions import bits_of, every_dtype
-from tests.system.simulation.test_durability import play, restart
+from tests.system.simulation.test_durability import play, restart_after_shutdown
 
 
 def model(tensors: int, prefix: str = "layers") -> dict[str, np.ndarray]:
@@ -24,7 +24,11 @@ async def pulled(world: DurableCluster, name: str) -> dict[str, object]:
     return bits_of(await (await world.client.open_table(name)).pull())
 
 
-def test_names_outlive_the_shards_that_first_had_them_and_then_the_cluster() -> None:
+def test_names_outlive_the_shards_that_first_had_them_and_then_the_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("paramserver.checkpoint.tables.restorer.TABLES_PER_MAP", 4)
+    monkeypatch.setattr("paramserver.checkpoint.service.MAX_SAVING", 4)
     values = {f"t{i}": model(20, f"model{i}") for i in range(9)} | {"versioned": every_dtype(1)}
 
     async def check(world: DurableCluster) -> None:
@@ -49,13 +53,12 @@ def test_names_outlive_the_shards_that_first_had_them_and_then_the_cluster() -> 
         values["versioned"] = every_dtype(2)
         table = await world.client.open_table("versioned")
         await table.publish(values["versioned"])
-        await table.checkpoint()
-        await restart(world)
+        await restart_after_shutdown(world)
         await check(world)
         for name in values:
             await world.client.drop_table(name)
         await asyncio.sleep(1)
-        assert [len(member.peer.store.layouts) for member in world.up] == [0]
+        assert [len(member.peer.store.layouts) for member in world.up] == [0, 0]
 
     play(script, replicas=2)
 

@@ -23,7 +23,7 @@ from paramserver.checkpoint.log import MIN_KEPT, CheckpointLog
 from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.messages import PinSlices, ReportCheckpoints, StoredSlice, WriteSlices
 from paramserver.checkpoint.slices.primaries import Primaries
-from paramserver.cluster import MapView
+from paramserver.cluster import ClusterMap, MapView, changed_tables
 from paramserver.cluster.messages import CleanShutdown, Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
@@ -114,6 +114,7 @@ class TableCheckpointer:
         # The id is unique among all processes.
         self._id = xxhash.xxh3_64_intdigest(repr(self.me).encode()) >> 1
         self._schedules: dict[str, _Schedule] = {}
+        self._map = ClusterMap()  # to which the schedules belong
         self._numbers = itertools.count(1)
         self._unreported: dict[str, tuple[int, float]] = {}
         self._changes = Notifier()
@@ -134,14 +135,20 @@ class TableCheckpointer:
 
     def _apply_map(self) -> None:
         cluster_map = self.view.map
-        previous = self._schedules
-        self._schedules = {}
-        for name, entry in cluster_map.tables.items():
-            if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self.me:
-                known = previous.get(name)
-                is_same = known is not None and known.attempt == entry.attempt
-                self._schedules[name] = previous[name] if is_same else _Schedule(entry.attempt, 0.0)
-        if self._schedules or previous:
+        had_tables = bool(self._schedules)
+        for name in changed_tables(self._map, cluster_map):
+            entry = cluster_map.tables.get(name)
+            known = self._schedules.get(name)
+            if not (
+                entry
+                and entry.storage
+                and cluster_map.members[entry.blocks[0].chain[0]].id == self.me
+            ):
+                self._schedules.pop(name, None)
+            elif known is None or known.attempt != entry.attempt:
+                self._schedules[name] = _Schedule(entry.attempt, 0.0)
+        self._map = cluster_map
+        if self._schedules or had_tables:
             self._wake()
 
     def _wake(self) -> None:
@@ -180,8 +187,10 @@ class TableCheckpointer:
                     item for item in self._schedules.items() if item[1].started == item[1].ended
                 ]
                 running = len(self._schedules) - len(idle)
-                for name, schedule in sorted(idle, key=lambda item: item[1].due):
-                    is_due = schedule.due <= now() and running < MAX_PERIODIC
+                moment = now()
+                wanted = [(n, s) for n, s in idle if s.due <= moment or s.requested > s.started]
+                for name, schedule in sorted(wanted, key=lambda item: item[1].due):
+                    is_due = schedule.due <= moment and running < MAX_PERIODIC
                     if schedule.requested > schedule.started or (is_due and self._is_set(name)):
                         running += 1
                         schedule.started = next(self._numbers)

@@ -10,6 +10,8 @@ import logging
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
+from itertools import batched
 
 from paramserver.base import (
     POLL_INTERVAL,
@@ -47,6 +49,9 @@ from paramserver.errors import NotReady, ParamserverError, StorageFailed, WrongC
 from paramserver.rpc import ConnectionPool, Done, Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
+
+TABLES_PER_MAP = 100
+"""The most tables that one map restores, because the leader answers no probe while it places them."""
 
 
 @dataclass(eq=False, repr=False)
@@ -197,9 +202,18 @@ class Restorer:
         if self._awaits_shards(tables):
             return
         complete = not problems and not held
-        await self.leader.update_map(
-            lambda view: restore_tables(view, before, tables, identity, complete=complete)
-        )
+        batches = [*batched(tables.items(), TABLES_PER_MAP, strict=False)] or [()]
+        for batch in batches:
+            is_last = batch is batches[-1]
+            await self.leader.update_map(
+                partial(
+                    restore_tables,
+                    before=before,
+                    tables=dict(batch),
+                    identity=identity,
+                    complete=complete and is_last,
+                )
+            )
         self._waiting = None
         for name, table in tables.items():
             log.log(
