@@ -16,7 +16,7 @@ from paramserver.client import Operator
 from paramserver.cluster import MemberInfo
 from paramserver.config import parse_strict, read_status_tokens
 from paramserver.errors import NotReady, RequestFailed, UserError
-from paramserver.monitor import ListedRun, Status, describe_cluster, format_status
+from paramserver.monitor import RunFacts, Status, describe_cluster, format_status
 
 
 def status(
@@ -49,27 +49,29 @@ def status(
             if health.coordinator is None:
                 raise NotReady("the peer that has answered is still waiting for its coordinator")
             members = parse_strict(RootModel[list[MemberInfo]], health.members).root
-            document = describe_cluster(target.cluster.name, cluster_map, members, health)
-            document["coordinator"] = health.coordinator
-            runs = document["runs"]
+            names = list(cluster_map.runs)
             if target.run is not None and cluster_map.queued(target.run) is None:
-                runs[:] = [run for run in runs if run["name"] == client.run]
-            await asyncio.gather(*(_add_state(client, run) for run in runs))
-        is_only = len(runs) == 1 and target.run in (None, runs[0]["name"])
-        document["run"] = runs[0]["state"] if is_only else None
+                names = [name for name in names if name == client.run]
+            found = await asyncio.gather(*(_ask_scheduler(client, name) for name in names))
+        runs = {run.name: run for run in found if run is not None}
+        is_only = len(runs) == 1 and target.run in (None, *runs)
+        shown = next(iter(runs.values())) if is_only else None
+        name = target.cluster.name
+        document = describe_cluster(name, cluster_map, members, health, runs.values(), shown)
+        document["runs"] = [run for run in document["runs"] if run["name"] in runs]
         return document
 
     document = run_loop(fetch())
     print(encode_json(document).decode() if json_ else "\n".join(format_status(document)))
 
 
-async def _add_state(client: Operator, run: ListedRun) -> None:
-    """Ask a run's scheduler for the run's progress, and store it in ``run``.
+async def _ask_scheduler(client: Operator, run: str) -> RunFacts | None:
+    """Return what a run's scheduler says, or None if the run has just ended.
 
-    A failure is stored in ``run`` instead of being raised, so that the other runs are still shown.
+    A failure is part of the result instead of being raised, so that the other runs are still shown.
     """
     try:
-        run["state"] = await client.state(run["name"])
+        state = await client.state(run)
     except RequestFailed as error:
-        run["state"] = None
-        run["error"] = str(error)
+        return RunFacts(run, unreachable=f"unreachable: {error}")
+    return RunFacts(run, state) if state is not None else None

@@ -45,12 +45,12 @@ if TYPE_CHECKING:
     from paramserver.monitor.links.meter import LinkMeter
     from paramserver.monitor.status.connections import HttpConnection, HttpServer
     from paramserver.monitor.status.document import (
-        ListedRun,
         Status,
         describe_cluster,
         describe_tables,
     )
     from paramserver.monitor.status.host_check import is_allowed_host
+    from paramserver.monitor.status.overview import RunFacts
     from paramserver.monitor.status.request_meter import RequestMeter
     from paramserver.monitor.status.server import (
         StatusServer,

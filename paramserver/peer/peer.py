@@ -74,6 +74,7 @@ from paramserver.monitor import (
     InterfaceCounters,
     LinkMeter,
     MembershipLog,
+    RunFacts,
     StatusBuilder,
     StatusServer,
     StatusServerFactory,
@@ -211,6 +212,7 @@ class Peer:
         self.pool = ConnectionPool(dials)
         self._probe_pool = ConnectionPool(dials)  # probes bypass all other traffic
         self.blob_pool = ConnectionPool(dials)  # no other traffic queues behind blobs
+        self._status_pool = ConnectionPool(self._network)
         self.requests = RequestRouter(
             me,
             self.roles,
@@ -300,7 +302,7 @@ class Peer:
         self.membership = MembershipLog(me.name, config.cluster.session_timeout, clock)
         counters = self._replicator.counters if self._replicator is not None else None
         self._status = StatusBuilder(
-            self, role, self._network.traffic, self.requests.meter, counters
+            self, role, self._network.traffic, self.requests.meter, counters, self._status_pool
         )
         self.requests.add(self._status.handlers)
         self.address = ""
@@ -339,9 +341,9 @@ class Peer:
                     for task in [*tasks, *self.runs.tasks]:
                         task.cancel()
 
-    def show_run(self, document: Callable[[], dict[str, object]]) -> None:
-        """Add the run that this process drives to the status document, as ``document`` returns it."""
-        self._status.driver_document = document
+    def show_run(self, facts: Callable[[], RunFacts]) -> None:
+        """Add the run that this process drives to the status document, as ``facts`` describes it."""
+        self._status.driven_run = facts
 
     async def drain(self) -> None:
         """Prepare for a graceful shutdown; see `Drain`."""
@@ -354,7 +356,7 @@ class Peer:
         In this order, the peer can serve requests as soon as other peers can see it.
         """
         raise_open_file_limit()
-        for pool in (self.pool, self._probe_pool, self.blob_pool):
+        for pool in (self.pool, self._probe_pool, self.blob_pool, self._status_pool):
             stack.push_async_callback(pool.close)
         stack.push_async_callback(self._reducer.close)
         if self._applier is not None:
@@ -407,7 +409,7 @@ class Peer:
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
         self.pool.add(self.address, LoopbackChannel(self._identity, dispatch, budget))
-        server = self._open_page(self._status.document, self._status.ready)
+        server = self._open_page(self._status.document, self._status.ready, self._status.gather)
         advertised = None if is_loopback(host) else host
         self.status_address = await server.start(
             status.host, status.port, advertised, self.status_tokens

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
         results_agree,
     )
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
-    from paramserver.scheduler.host import SchedulerHost
+    from paramserver.scheduler.host import EndedRun, SchedulerHost
     from paramserver.scheduler.machine.kinds import StoredProgress, new_run, read_progress
     from paramserver.scheduler.machine.progress import SavedProgress
     from paramserver.scheduler.run_document import (

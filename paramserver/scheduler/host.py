@@ -59,6 +59,29 @@ class _HostedRun:
     removed: set[Member] = field(default_factory=set)
 
 
+@dataclass(frozen=True, slots=True)
+class EndedRun:
+    """An attempt of a run that has left the cluster map.
+
+    Attributes:
+        entry: Its last entry in the map.
+        scheduler: The peer that served it last.
+        time: When it left, in Unix seconds.
+        is_orphan: True if its driver was gone by then.
+        document: Its final status, if this peer is that scheduler.
+    """
+
+    entry: RunEntry
+    scheduler: Member
+    time: float
+    is_orphan: bool
+    document: RunDocument | None = None
+
+    def is_described_by(self, document: RunDocument) -> bool:
+        """Return True if a status is that of this attempt."""
+        return (document["run"], document["attempt"]) == (self.entry.name, self.entry.attempt)
+
+
 @dataclass(eq=False, repr=False)
 class SchedulerHost:
     """Runs the scheduler of each active run, or a backup of it, as the cluster map dictates.
@@ -77,6 +100,9 @@ class SchedulerHost:
             there is none, and None if the worker is no longer a member of the cluster.
         unreachable_from: Returns the names of the shards that a worker cannot connect to, by its name.
         leader_address: Returns the leader's address, or None while there is no leader.
+
+    Attributes:
+        ended: The run that has ended most recently, if any.
     """
 
     me: PeerId
@@ -95,7 +121,7 @@ class SchedulerHost:
     def __post_init__(self) -> None:
         self._hosted: dict[str, _HostedRun] = {}
         self._routes: dict[type, dict[str, Handler]] = {}  # by message type, then by run
-        self._last: Mapping[str, object] | None = None
+        self.ended: EndedRun | None = None
         self._map = self.view.map
 
     @property
@@ -112,7 +138,11 @@ class SchedulerHost:
         removed = removed_members(self._map, cluster_map)
         for run in self._map.runs.values():
             if not cluster_map.has_run(run.name, run.attempt):
-                self._last = _remote_status(self._map, run)
+                scheduler = self._map.scheduler_chain(run.name).members[0]
+                is_orphan = run.driver is not None and self.address_of(run.driver[0]) is None
+                self.ended = EndedRun(
+                    run, scheduler, time.time(), is_orphan, self.document(run.name)
+                )
         self._map = cluster_map
         for name, hosted in list(self._hosted.items()):
             position = self._position(name)
@@ -120,8 +150,6 @@ class SchedulerHost:
             deposed = replica is not None and replica.is_primary and not self.is_primary(name)
             ended = not cluster_map.has_run(name, hosted.attempt)
             if position is None or deposed or ended:
-                if hosted.service is not None and ended:  # otherwise it continues on another peer
-                    self._last = {**hosted.service.describe(), "ended": time.time()}
                 self._hosted.pop(name).task.cancel()
                 self.link_monitor.forget(ChainOwner("run", name))
                 continue
@@ -309,29 +337,9 @@ class SchedulerHost:
             log.debug("cannot fetch the status of run %s: %s", run, error)
             return None
 
-    def document(self, name: str | None = None) -> Mapping[str, object] | None:
-        """Return the status of a run.
-
-        If another peer is the run's scheduler, the status has only the names of the run and of that
-        peer.
-
-        Args:
-            name: The run; by default a run that this peer serves, or else the map's default run.
-
-        Returns:
-            The status, or None if no such run is active.
-        """
+    def document(self, name: str | None = None) -> RunDocument | None:
+        """Return the status of a run whose scheduler this peer serves; by default of any such run."""
         for served, hosted in self._hosted.items():
             if hosted.service is not None and name in (None, served):
                 return hosted.service.describe()
-        cluster_map = self.view.map
-        run = cluster_map.default_run if name is None else cluster_map.runs.get(name)
-        return _remote_status(cluster_map, run) if run is not None else None
-
-    def last_document(self) -> Mapping[str, object] | None:
-        """Return the final status document of the run that ended most recently, or None if none has."""
-        return self._last
-
-
-def _remote_status(cluster_map: ClusterMap, run: RunEntry) -> dict[str, object]:
-    return {"run": run.name, "at": cluster_map.scheduler_chain(run.name).members[0].name}
+        return None

@@ -213,7 +213,13 @@ class CheckpointDocument(TypedDict):
 
 
 class WorkerDocument(TypedDict):
-    """An active worker. Devices of the same `kind` compute bit-identical results."""
+    """An active worker.
+
+    Attributes:
+        kind: Devices of the same kind compute bit-identical results.
+        examples: The examples that this incarnation has trained on.
+        responds: False if it has lost its connection, or has missed several heartbeats.
+    """
 
     incarnation: int
     device: str
@@ -222,6 +228,7 @@ class WorkerDocument(TypedDict):
     examples: int
     samples_per_second: float
     seconds_since_contact: float
+    responds: bool
 
 
 class TimeDocument(TypedDict):
@@ -345,6 +352,7 @@ class RunDocument(TypedDict):
             weights. It is at most 1, and None in synchronous steps.
         rate_factor: The number by which that worker multiplies `learning_rate`, or None likewise.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
+        earlier_examples: The examples that the former incarnations of each worker have trained on.
         spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.
         stalls: Describes each worker of a built-in model whose device holds up the run.
@@ -402,6 +410,7 @@ class RunDocument(TypedDict):
     checkpoint: CheckpointDocument
     crash_risk: str | None
     workers: dict[str, WorkerDocument]
+    earlier_examples: dict[str, int]
     spares: dict[str, SpareDocument]
     stragglers: dict[str, str]
     stalls: list[str]

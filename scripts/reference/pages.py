@@ -29,6 +29,7 @@ BLOCK = re.compile(
 GENERATORS: dict[str, Callable[[list[str]], str]] = {
     "keys": tables.describe_keys,
     "metrics": tables.describe_metrics,
+    "documents": tables.describe_documents,
     "commands": commands.describe_commands,
     "api": api.describe_objects,
     "attributes": api.list_attributes,

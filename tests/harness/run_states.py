@@ -8,7 +8,10 @@ from typing import Any
 def state(*events: dict[str, Any], **changes: Any) -> Any:
     """Return a run document whose journal holds `events`, numbered from 1."""
     return {
+        "run": "r",
         "attempt": 1,
+        "error": None,
+        "stopped_because": None,
         "phase": "train",
         "status": "running",
         "consistency": "asp",
@@ -28,7 +31,8 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "staleness": {"mean": 1.26, "bound": None, "max_lead": 0},
         "validation": {"last": None, "best": None},
         "events": [{"seq": seq, "elapsed": 0.0, **event} for seq, event in enumerate(events, 1)],
-        "workers": {"worker-0": {}, "worker-1": {}},
+        "workers": {"worker-0": worker(), "worker-1": worker()},
+        "earlier_examples": {},
         "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
         "checkpoint": {"requested": 0, "number": 0, "directory": None, "error": None},
         "local_steps": None,
@@ -49,6 +53,12 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "waits_for": None,
         **changes,
     }
+
+
+def worker(**changes: Any) -> dict[str, Any]:
+    """Return an entry of a run's ``workers``."""
+    counts = {"examples": 19_744, "samples_per_second": 4_936.0, "seconds_since_contact": 0.1}
+    return {"device": "numpy", "responds": True, **counts, **changes}
 
 
 def epoch_end(epoch: int, seconds: float = 1.0, **changes: Any) -> dict[str, Any]:

@@ -56,7 +56,9 @@ async def _log_members_and_runs(peer: StatusSource) -> None:
 
     while True:
         cluster_map = view.map
-        documents = {name: runs.document(name) for name in cluster_map.runs}
+        documents: dict[str, Mapping[str, object] | None] = {
+            name: runs.document(name) for name in cluster_map.runs
+        }
         remote = [name for name in documents if not runs.is_primary(name)]
         if remote and loop.time() >= next_poll:
             summaries = await asyncio.gather(*map(runs.fetch_summary, remote))
@@ -66,7 +68,7 @@ async def _log_members_and_runs(peer: StatusSource) -> None:
         if (line := peer.membership.poll(coordinator)) is not None:
             log.info("%s", line)
         for name in [name for name in run_logs if name not in documents]:
-            run_logs[name].update(None, runs.last_document())
+            run_logs[name].update(None, runs.ended.document if runs.ended else None)
             del run_logs[name]
         for name, document in documents.items():
             if name not in run_logs:
@@ -135,8 +137,7 @@ class AttemptLog:
 
         Args:
             attempt: Name and attempt number of the run in the cluster map, or None.
-            document: Status of that run or of the previous run, if known. A peer that does not
-                host the scheduler may know only the run's name.
+            document: Status of that run or of the previous run, if known.
         """
         if attempt != self._attempt:
             self._follow(document, removed=True)

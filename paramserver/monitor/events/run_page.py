@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
 from paramserver.base import TERMINATION_SIGNALS, announce, echo, run_loop
 from paramserver.config import PeerConfig, StatusTokens
 from paramserver.errors import ParamserverError
-from paramserver.monitor.status.document import VERSION, Status
+from paramserver.monitor.status.document import describe_ending
+from paramserver.monitor.status.overview import Ending, RunFacts
 from paramserver.monitor.status.server import StatusServer, page_url
 from paramserver.scheduler import RunDocument
 from paramserver.training import Event, PeerContext, Result
@@ -23,7 +25,7 @@ class PageHost(PeerContext, Protocol):
     status_address: str
     status_tokens: StatusTokens | None
 
-    def show_run(self, document: Callable[[], dict[str, object]]) -> None:
+    def show_run(self, facts: Callable[[], RunFacts]) -> None:
         """Add the run that this process drives to the status document."""
 
 
@@ -45,7 +47,7 @@ class RunPage:
         self._result = result
         self._on_url = on_url
         self._run: RunDocument | None = None
-        self._outcome: dict[str, object] = {}
+        self._ending: Ending | None = None
         self._config: PeerConfig | None = None
         self._port = 0
         self._tokens: StatusTokens | None = None
@@ -55,17 +57,22 @@ class RunPage:
         self.shows_error = True
 
     def __call__(self, event: Event) -> None:
-        """Store the run's status from a progress event; the status includes the journal."""
+        """Store the run's status from a progress event, and its outcome from the last event."""
         if event["kind"] == "progress":
             self._run = event["run"]
+        elif event["kind"] == "end":
+            self._end(self._result.status, self._result.error)
+
+    def _end(self, state: str, error: str | None) -> None:
+        self._ending = Ending(state, self._ending.time if self._ending else time.time(), error)
 
     @contextlib.asynccontextmanager
     async def attach(self, peer: PageHost, *, prints_url: bool = True) -> AsyncIterator[None]:
-        """Show the run on the status page of `peer`; an error in the context marks it as ended."""
+        """Show the run on the status page of `peer`, whose last event tells how the context ended."""
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
         self._tokens = peer.status_tokens
-        peer.show_run(self.document)
+        peer.show_run(self.facts)
         if prints_url:
             url = page_url(peer.status_address, self._tokens)
             announce(f"status page: {url}")
@@ -73,40 +80,37 @@ class RunPage:
         try:
             yield
         except asyncio.CancelledError:
-            self._outcome = {"phase": "finished", "status": "stopped"}
+            self._end("stopped", None)
             raise
-        except ParamserverError as error:
-            self._outcome = {"phase": "finished", "status": "failed", "error": str(error)}
+        except Exception as error:
+            self._end("failed", str(error))
             raise
+        if self._run is not None and self._run["phase"] == "finished":
+            self._end(self._run["status"], self._run["error"])
+        else:  # the scheduler was lost, or the run was withdrawn
+            self._end(self._result.status, self._result.error)
 
     def describe_wait(self) -> str | None:
         """Return what the run is waiting for, followed by the first worker that makes no progress."""
         return ": ".join(filter(None, [self.waits_for(), *self.stalls()[:1]])) or None
 
-    def document(self) -> dict[str, object]:
-        """Return the ``run`` section of the status document."""
-        run = {
-            "run": self._result.run,
-            **(self._run or {}),
-            **self._outcome,
-            "output": self._result.output,
-        }
-        if run.get("error") and not self.shows_error:
-            run["error"] = "see the run's output, or its result.json"
-        if self.target_scale is not None:
-            run["target_scale"] = self.target_scale
-        if run.get("phase") != "finished":
-            waits_for = self.describe_wait()
-            if waits_for is not None:
-                run["waits_for"] = waits_for
-        return run
+    def facts(self) -> RunFacts:
+        """Return what the driver knows about its run."""
+        facts = RunFacts(
+            self._result.run,
+            self._run,
+            waits_for=self.describe_wait() if self._ending is None else None,
+            ending=self._ending,
+            output=self._result.output,
+            target_scale=self.target_scale,
+        )
+        return facts if self.shows_error else facts.without_error()
 
     def linger(self, seconds: float) -> None:
         """Serve the final status on the same port for `seconds`, or until a signal or Enter."""
         if self._config is None:
             return
-        result = self._result
-        self._outcome = {"phase": "finished", "status": result.status, "error": result.error}
+        self._end(self._result.status, self._result.error)
         try:
             run_loop(self._serve(self._config, seconds))
         except ParamserverError as error:
@@ -114,8 +118,9 @@ class RunPage:
 
     async def _serve(self, config: PeerConfig, seconds: float) -> None:
         cluster = config.cluster
-        document: Status = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
-        server = StatusServer(lambda: document, lambda: ("ok", "ok"))
+        server = StatusServer(
+            lambda: describe_ending(cluster.name, self.facts()), lambda: ("ok", "ok")
+        )
         address = await server.start(
             config.status.host, self._port, cluster.advertise_host, self._tokens
         )

@@ -17,4 +17,5 @@ less), and at most half of them stream events. A new connection is always accept
 closes the longest-idle connection, or else the oldest event stream, whose client may reconnect.
 
 Start reading at `paramserver.monitor.status.document`, which describes the status document's keys.
+`overview` decides the state of a run, and `survey` asks other peers for what only they know.
 """

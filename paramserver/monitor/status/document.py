@@ -10,24 +10,28 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import NotRequired, Required, TypedDict
+from dataclasses import replace
+from typing import TypedDict
 
 from paramserver.cluster import ClusterMap, Member, MemberInfo
 from paramserver.cluster.messages import CoordinatorDocument, GetHealthReply, Problem, ShardRows
 from paramserver.monitor.events.membership import ClusterEvent
-from paramserver.monitor.health.assessment import degrading
+from paramserver.monitor.health.assessment import degrading, merge_problems, worker_problems
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows
+from paramserver.monitor.status.overview import Overview, RunFacts, summarize_run
 from paramserver.monitor.status.request_meter import RequestsDocument
 from paramserver.scheduler import RunDocument
 
-VERSION = 3
+VERSION = 4
 """The version of the document; it increases when a key is removed or changes its meaning."""
 
 
 class CheckpointAge(TypedDict):
-    """The ``age`` of a run's last checkpoint, in seconds.
+    """The last checkpoint of a run.
 
-    If no checkpoint has been ``saved``, it is the time since the run's current attempt started.
+    Attributes:
+        age: The seconds since then, or else since the run's current attempt started.
+        saved: False if this attempt has no checkpoint yet.
     """
 
     age: float
@@ -38,7 +42,8 @@ class HealthDocument(TypedDict):
     """The cluster's health.
 
     Attributes:
-        state: "ok" or "degraded"; "not ready" while the peer starts.
+        state: "ok" or "degraded"; "not ready" while the peer starts; "ended" on a driver whose run is
+            over, which describes no cluster.
         problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run, by name.
     """
@@ -49,7 +54,12 @@ class HealthDocument(TypedDict):
 
 
 class PeerSlices(TypedDict):
-    """The number of a table's slices for which a peer is the primary (``slices``) or a backup."""
+    """What a shard holds of a table.
+
+    Attributes:
+        slices: The number of slices of which it is the primary.
+        backups: The number of those of which it is a backup.
+    """
 
     name: str
     address: str
@@ -60,7 +70,7 @@ class PeerSlices(TypedDict):
 class TableDocument(TypedDict):
     """The status of one table.
 
-    ``local_slices`` and the keys after it describe only the slices of the peer that reports.
+    The keys after ``local_slices`` are None unless the peer that reports is a primary of the table.
 
     Attributes:
         run: The run that the table belongs to, or None for a client's table.
@@ -74,11 +84,12 @@ class TableDocument(TypedDict):
         checkpoint_age: For a durable table, the seconds since the storage was last known to have all
             acknowledged pushes, or since the table's creation. Otherwise None.
         peers: The peers that store the slices.
+        updates: The most updates that any slice has had; None if no primary has been asked or answers.
         local_slices: The number of slices of which this peer is the primary.
         step: The BSP step of those slices.
-        applied: The number of updates that were applied to those slices.
-        duplicate: The updates that were acknowledged again without being applied.
-        rejected: The updates that were rejected.
+        applied: The requests that have updated those slices. A large push takes several.
+        duplicate: The requests that were acknowledged again without being applied.
+        rejected: The requests that were rejected.
         staleness: The "mean" and "max" number of updates between a pull and the next push.
         stopped: Why the table accepts no more updates, or None.
     """
@@ -93,13 +104,14 @@ class TableDocument(TypedDict):
     target_replicas: int
     checkpoint_age: float | None
     peers: list[PeerSlices]
-    local_slices: NotRequired[int]
-    step: NotRequired[int]
-    applied: NotRequired[int]
-    duplicate: NotRequired[int]
-    rejected: NotRequired[int]
-    staleness: NotRequired[dict[str, float]]
-    stopped: NotRequired[str | None]
+    updates: int | None
+    local_slices: int
+    step: int | None
+    applied: int | None
+    duplicate: int | None
+    rejected: int | None
+    staleness: dict[str, float] | None
+    stopped: str | None
 
 
 class MapDocument(TypedDict):
@@ -116,13 +128,13 @@ class ListedRun(TypedDict):
         name: The run's name.
         attempt: Its current attempt.
         task: Its kind of task.
-        scheduler: The name of the peer that serves it, whose status document has its progress.
+        scheduler: The name of the peer that serves it.
         workers: The names of the workers that are allotted to it.
         reducers: For a script, the names of the peers that add up its gradients.
         waits_for: What the run is waiting for. It is set while other runs occupy all workers that this
             run could use, and while this run is paused because it has no driver.
-        state: The run's progress. Only ``paramserver status`` asks the scheduler for it.
-        error: Why ``state`` could not be fetched from the scheduler.
+        state: The scheduler's status of the run, unless it does not answer.
+        overview: What follows from all that.
     """
 
     name: str
@@ -132,8 +144,8 @@ class ListedRun(TypedDict):
     workers: list[str]
     reducers: list[str]
     waits_for: str | None
-    state: NotRequired[RunDocument | None]
-    error: NotRequired[str]
+    state: RunDocument | None
+    overview: Overview
 
 
 class ListedQueuedRun(TypedDict):
@@ -154,7 +166,7 @@ class PeerDocument(TypedDict):
         requests: The durations of the requests that it has answered, by their kind.
         draining: True once it has been told to give up its slices and its work.
         drained: True if it is draining, and holds no replica of a slice or a scheduler.
-        replication: A shard's `paramserver.shard.replication.replicator.ReplicationCounters`.
+        replication: A shard's "sent_bytes", "replayed_updates" and "mismatched_updates".
     """
 
     name: str
@@ -173,14 +185,11 @@ class PeerDocument(TypedDict):
     replication: dict[str, int]
 
 
-class Status(TypedDict, total=False):
-    """The status document.
-
-    `describe_cluster` sets all keys up to ``queue``, which are the same for every observer. A peer
-    adds the others. A driver whose cluster has ended has only ``version``, ``cluster`` and ``run``.
+class Status(TypedDict):
+    """The status document. Every peer, and ``paramserver status --json``, has all its keys.
 
     Attributes:
-        version: See `VERSION`.
+        version: It increases when a key is removed or changes its meaning.
         cluster: The cluster's name.
         cluster_id: Its ID, or None if it has none yet, because it has never had a table.
         time: When the document was built, in Unix seconds.
@@ -191,20 +200,17 @@ class Status(TypedDict, total=False):
             the sizes of sparse tables, they are some seconds old.
         runs: The active runs, the oldest first.
         queue: The runs that wait to start, in order.
-        peer: The peer that reports.
-        coordinator: That peer's session with the coordinator. It is missing until the peer has
-            connected.
+        peer: The peer that reports; None for the command, and on a driver whose run is over.
+        coordinator: The session of that peer, or of the one that the command has asked, if it has one.
         events: The latest changes of the members and the leader that this peer has seen, the oldest
             first. A driver follows them only during its run.
-        run: A run that this peer drives or serves, or else the first by name; None without a run. On
-            the scheduler's peer and on the driver it is a `RunDocument`. Other peers have only "run"
-            (the name) and "at" (the scheduler's peer). The driver adds "output", the run directory,
-            and has only "waits_for" until the run starts.
-        last_run: Between runs, the final ``run`` of the previous one, plus "ended" in Unix seconds.
+        run: The status of a run that this peer drives or serves, or else of the first by name.
+        last_run: Between runs, the final status of the previous one.
+        overview: The state of ``run``, or else of ``last_run``, also if their status is not known.
     """
 
-    version: Required[int]
-    cluster: Required[str]
+    version: int
+    cluster: str
     cluster_id: str | None
     time: float
     health: HealthDocument
@@ -213,29 +219,40 @@ class Status(TypedDict, total=False):
     shard_memory: dict[str, dict[str, int]]
     runs: list[ListedRun]
     queue: list[ListedQueuedRun]
-    peer: PeerDocument
-    coordinator: CoordinatorDocument
+    peer: PeerDocument | None
+    coordinator: CoordinatorDocument | None
     events: list[ClusterEvent]
-    run: Mapping[str, object] | None
-    last_run: Mapping[str, object] | None
+    run: RunDocument | None
+    last_run: RunDocument | None
+    overview: Overview | None
 
 
 def describe_cluster(
-    name: str, cluster_map: ClusterMap, members: Collection[MemberInfo], health: GetHealthReply
+    name: str,
+    cluster_map: ClusterMap,
+    members: Collection[MemberInfo],
+    health: GetHealthReply,
+    runs: Collection[RunFacts] = (),
+    shown: RunFacts | None = None,
 ) -> Status:
-    """Build the cluster-wide part of the status document. A peer adds entries about itself."""
+    """Build the status document, to which a peer adds entries about itself.
+
+    ``runs`` is what is known about the active runs, and ``shown`` becomes the document's ``run``.
+    """
     now = time.time()
     checkpoints = {
         run: CheckpointAge(age=max(now - checkpoint["time"], 0.0), saved=checkpoint["saved"])
         for run, checkpoint in health.checkpoints.items()
     }
-    state = "degraded" if degrading(health.problems) else "ok"
+    listed = _list_runs(cluster_map, members, {facts.name: facts for facts in runs})
+    problems = _current_problems(health.problems, cluster_map, listed)
+    state = "degraded" if degrading(problems) else "ok"
     return {
         "version": VERSION,
         "cluster": name,
         "cluster_id": cluster_map.cluster_id,
         "time": now,
-        "health": {"state": state, "problems": health.problems, "checkpoints": checkpoints},
+        "health": {"state": state, "problems": problems, "checkpoints": checkpoints},
         "members": {one.name: one for one in sorted(members, key=lambda member: member.name)},
         "map": {
             "revision": cluster_map.revision,
@@ -245,9 +262,40 @@ def describe_cluster(
             shard: {"used": report["used"], "limit": report["limit"]}
             for shard, report in sorted(health.rows.items())
         },
-        "runs": _list_runs(cluster_map, members),
+        "runs": listed,
         "queue": [{"name": run.name, "waits_for": run.waits_for} for run in cluster_map.queue],
+        "peer": None,
+        "coordinator": health.coordinator,
+        "events": [],
+        "run": shown.current_document() if shown is not None else None,
+        "last_run": None,
+        "overview": _overview(shown, cluster_map) if shown is not None else None,
     }
+
+
+def describe_ending(cluster: str, run: RunFacts) -> Status:
+    """Build the status document of a driver whose run is over, and whose peers are shutting down."""
+    status = describe_cluster(cluster, ClusterMap(), [], GetHealthReply([], {}, {}), shown=run)
+    status["health"]["state"] = "ended"
+    return status
+
+
+def _current_problems(
+    reported: list[Problem], cluster_map: ClusterMap, runs: list[ListedRun]
+) -> list[Problem]:
+    """Return the problems, with those that follow from ``runs`` in place of the leader's older ones."""
+    states = [run["state"] for run in runs if run["state"] is not None]
+    if len(states) == len(runs):
+        reported = [problem for problem in reported if problem["kind"] != "no_workers"]
+    if not runs and not cluster_map.queue:
+        reported = [problem for problem in reported if problem["kind"] != "driver_gone"]
+    return merge_problems(reported, *(worker_problems(state, cluster_map) for state in states))
+
+
+def _overview(facts: RunFacts, cluster_map: ClusterMap) -> Overview:
+    entry = cluster_map.runs.get(facts.name)
+    withheld = entry.waits_for if entry is not None else None
+    return summarize_run(replace(facts, waits_for=facts.waits_for or withheld))
 
 
 def describe_tables(
@@ -284,11 +332,21 @@ def describe_tables(
                 )
                 for peer in served | backups
             ],
+            "updates": None,
+            "local_slices": 0,
+            "step": None,
+            "applied": None,
+            "duplicate": None,
+            "rejected": None,
+            "staleness": None,
+            "stopped": None,
         }
     return documents
 
 
-def _list_runs(cluster_map: ClusterMap, members: Collection[MemberInfo]) -> list[ListedRun]:
+def _list_runs(
+    cluster_map: ClusterMap, members: Collection[MemberInfo], facts: Mapping[str, RunFacts]
+) -> list[ListedRun]:
     """Return the active runs, the oldest first."""
     return [
         ListedRun(
@@ -303,6 +361,8 @@ def _list_runs(cluster_map: ClusterMap, members: Collection[MemberInfo]) -> list
             ),
             reducers=sorted(peer.name for peer in cluster_map.reducers(run.name)),
             waits_for=run.waits_for,
+            state=facts[run.name].document if run.name in facts else None,
+            overview=_overview(facts.get(run.name, RunFacts(run.name)), cluster_map),
         )
         for run in cluster_map.runs.values()
     ]

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, cast
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
@@ -162,7 +162,12 @@ TABLES: tuple[MetricSpec[TableDocument], ...] = (
         "checkpoint_age",
     ),
     MetricSpec("table_step", "BSP step of this peer's slices.", "step"),
-    MetricSpec("table_updates_applied_total", "Updates applied on this peer.", "applied"),
+    MetricSpec("table_updates", "Most updates of any of this peer's slices.", "updates"),
+    MetricSpec(
+        "table_updates_applied_total",
+        "Requests that have updated this peer's slices. A large push takes several.",
+        "applied",
+    ),
     MetricSpec(
         "table_updates_duplicate_total",
         "Duplicate updates, acknowledged but not applied.",
@@ -172,12 +177,12 @@ TABLES: tuple[MetricSpec[TableDocument], ...] = (
     MetricSpec(
         "table_staleness_mean_updates",
         "Mean number of updates between a pull and the push that followed it.",
-        lambda table: table.get("staleness", {}).get("mean"),
+        lambda table: (table["staleness"] or {}).get("mean"),
     ),
     MetricSpec(
         "table_staleness_max_updates",
         "Maximum number of updates between a pull and the push that followed it.",
-        lambda table: table.get("staleness", {}).get("max"),
+        lambda table: (table["staleness"] or {}).get("max"),
     ),
 )
 SPARSE_TABLES: tuple[MetricSpec[SparseTableDocument], ...] = (
@@ -278,17 +283,15 @@ class StatusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield every metric family that has a sample."""
         status = self._status
-        if "peer" in status:
-            yield from _peer(status)
-        if "coordinator" in status:
-            yield from _families(COORDINATOR, [], [([], status["coordinator"])])
-        run = status.get("run")
-        if run is not None and "steps" in run:
-            yield from _run(cast(RunDocument, run))
+        if peer := status.get("peer"):
+            yield from _peer(status, peer)
+        if coordinator := status.get("coordinator"):
+            yield from _families(COORDINATOR, [], [([], coordinator)])
+        if run := status.get("run"):
+            yield from _run(run)
 
 
-def _peer(status: Status) -> Iterator[Metric]:
-    peer = status["peer"]
+def _peer(status: Status, peer: PeerDocument) -> Iterator[Metric]:
     health = status["health"]
     tables = status["map"]["tables"]
     identity = {

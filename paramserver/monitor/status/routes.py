@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from functools import cache
 from importlib import resources
@@ -27,7 +27,7 @@ from paramserver.monitor.status.text import summarize
 
 METHODS = ("GET", "HEAD")
 PROBES = ("/livez", "/readyz")
-SCRIPTS = ("page", "rows", "run", "health", "cluster", "curves", "speed", "time", "dom", "text")
+SCRIPTS = ("page", "rows", "run", "health", "cluster", "curves", "speed", "workers", "dom", "text")
 STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     **{f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8") for name in SCRIPTS},
@@ -43,6 +43,7 @@ class StatusRoutes:
     Args:
         status: Returns the status document.
         ready: Returns the readiness state and its reason.
+        gather: Returns the document for ``/status`` and ``/events``, if that is not ``status``.
         names: Host names accepted in the Host header, in addition to IP addresses and localhost.
         tokens: If not None, every request must present one of the tokens that it lists, except for the
             health probes and the page's static files.
@@ -50,6 +51,7 @@ class StatusRoutes:
 
     status: Callable[[], Status]
     ready: Callable[[], tuple[str, str]]
+    gather: Callable[[], Awaitable[Status]] | None
     names: Collection[str]
     tokens: StatusTokens | None
 
@@ -75,7 +77,7 @@ class StatusRoutes:
             return error_response(401, text, **{"WWW-Authenticate": "Bearer"})
         match request.path:
             case "/status":
-                return build_response(self._document(), "application/json")
+                return build_response(await self._document(), "application/json")
             case "/events":
                 return await self._stream_events(request)
             case "/metrics":
@@ -112,9 +114,9 @@ class StatusRoutes:
             hmac.compare_digest(given.strip(), token) for token in self.tokens()
         )
 
-    def _document(self) -> bytes:
+    async def _document(self) -> bytes:
         """Return the current status document as JSON."""
-        return encode_json(self.status())
+        return encode_json(await self.gather() if self.gather else self.status())
 
     def _readiness(self, *, details: bool) -> web.Response:
         """Return the state and, as ``details``, the other problems, the runs and the checkpoints.

@@ -14,7 +14,7 @@ import ipaddress
 import logging
 import resource
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from paramserver.base import cancel_and_wait, reachable_address
@@ -52,9 +52,10 @@ class StatusEndpoint(Protocol):
 
 
 StatusServerFactory = Callable[
-    [Callable[[], Status], Callable[[], tuple[str, str]]], StatusEndpoint
+    [Callable[[], Status], Callable[[], tuple[str, str]], Callable[[], Awaitable[Status]]],
+    StatusEndpoint,
 ]
-"""Creates a status server from the ``status`` and ``ready`` callbacks of `StatusServer`."""
+"""Creates a status server from the callbacks of `StatusServer`."""
 
 
 def page_url(address: str, tokens: StatusTokens | None) -> str:
@@ -65,7 +66,7 @@ def page_url(address: str, tokens: StatusTokens | None) -> str:
 class StatusServer:
     """Serves a peer's status over HTTP; `paramserver.monitor.status` lists the paths and limits.
 
-    Both callbacks run on the event loop for each request, so they must not block.
+    The callbacks run on the event loop for each request, so they must not block.
 
         server = StatusServer(status, ready)
         address = await server.start("127.0.0.1", 0)
@@ -73,11 +74,18 @@ class StatusServer:
         await server.close()
 
     Args:
-        status: Returns the status document.
+        status: Returns the status document from what this peer knows, for metrics and probes.
         ready: Returns "ok", "degraded" or "not ready", and the reason.
+        gather: Returns the whole status document, if that takes requests to other peers.
     """
 
-    def __init__(self, status: Callable[[], Status], ready: Callable[[], tuple[str, str]]) -> None:
+    def __init__(
+        self,
+        status: Callable[[], Status],
+        ready: Callable[[], tuple[str, str]],
+        gather: Callable[[], Awaitable[Status]] | None = None,
+    ) -> None:
+        self._gather = gather
         self._status = status
         self._ready = ready
         self._limit = connection_limit(MAX_CONNECTIONS, MAX_FD_FRACTION)
@@ -149,7 +157,7 @@ class StatusServer:
         from paramserver.monitor.status.connections import HttpServer
         from paramserver.monitor.status.routes import StatusRoutes
 
-        routes = StatusRoutes(self._status, self._ready, names, tokens)
+        routes = StatusRoutes(self._status, self._ready, self._gather, names, tokens)
         http = HttpServer(routes.respond, self._limit)
         self._cleanup.push_async_callback(http.close, SHUTDOWN_GRACE)
         self._cleanup.callback(routes.events.close)

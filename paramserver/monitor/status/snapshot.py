@@ -10,15 +10,24 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
-from paramserver.cluster import Coordinator
+from paramserver.cluster import Coordinator, RunEntry
 from paramserver.cluster.messages import CoordinatorDocument, GetHealth
 from paramserver.monitor.events.membership import MembershipLog
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.monitor import HealthMonitor
-from paramserver.monitor.status.document import Status, TableDocument, describe_cluster
+from paramserver.monitor.status.document import (
+    Status,
+    TableDocument,
+    describe_cluster,
+    describe_ending,
+)
+from paramserver.monitor.status.messages import GetLocalStatus, LocalStatus
+from paramserver.monitor.status.overview import Ending, RunFacts, summarize_run
 from paramserver.monitor.status.request_meter import RequestMeter
+from paramserver.monitor.status.survey import Answers, Survey
 from paramserver.monitor.status.text import summarize
-from paramserver.rpc import Request, Response, Traffic, collect_handlers, handles
+from paramserver.rpc import ConnectionPool, Request, Response, Traffic, collect_handlers, handles
+from paramserver.scheduler import EndedRun
 from paramserver.shard import SliceStore
 from paramserver.training import PeerContext, Role
 
@@ -51,11 +60,12 @@ class StatusBuilder:
         traffic: Counts the frames and bytes that the peer exchanges with other processes.
         meter: Times the requests that the peer serves.
         replication: The peer's replication counters; None if it is not a shard.
+        pool: Connections for the `Survey`.
 
     Attributes:
         handlers: The request handlers by message type.
         coordinator: Set once the peer is connected to the coordinator.
-        driver_document: In a driver process, returns the run's status as the driver knows it.
+        driven_run: In a driver process, returns what the driver knows about its run.
     """
 
     peer: StatusSource
@@ -63,11 +73,13 @@ class StatusBuilder:
     traffic: Traffic
     meter: RequestMeter
     replication: ReplicationCounters | None
+    pool: ConnectionPool
 
     def __post_init__(self) -> None:
         self._started = time.monotonic()
         self.coordinator: Coordinator | None = None
-        self.driver_document: Callable[[], dict[str, object]] | None = None
+        self.driven_run: Callable[[], RunFacts] | None = None
+        self._survey = Survey(self.peer.me, self.pool)
         self.handlers = collect_handlers(self)
 
     @handles(GetHealth)
@@ -78,6 +90,14 @@ class StatusBuilder:
             members = tuple(map(asdict, self.coordinator.members.current.values()))
             reply = replace(reply, coordinator=session, members=members)
         return Response(reply)
+
+    @handles(GetLocalStatus)
+    def _get_local_status(self, request: Request[GetLocalStatus]) -> Response:
+        ended = self.peer.runs.ended
+        is_asked = ended is not None and ended.entry.name == request.message.last_run
+        return Response(
+            LocalStatus(self._updates(), ended.document if ended and is_asked else None)
+        )
 
     def ready(self) -> tuple[str, str]:
         """Return "ok", "degraded" or "not ready", and the reason."""
@@ -101,15 +121,27 @@ class StatusBuilder:
             elif lines:
                 log.info("%s", "; ".join(["healthy", *lines]))
 
-    def document(self) -> Status:
-        """Return the JSON-serializable status of this peer, its cluster and the cluster's runs."""
+    async def gather(self) -> Status:
+        """Return the whole status document, with what only other peers know."""
+        peer = self.peer
+        if self.driven_run is not None and (run := self.driven_run()).is_over:
+            return describe_ending(peer.config.cluster.name, run)
+        return self.document(await self._survey.ask(peer.view.map, peer.runs.ended))
+
+    def document(self, answers: Answers | None = None) -> Status:
+        """Return the status document from what this peer knows, and from others' ``answers``."""
+        answers = answers or Answers()
         peer = self.peer
         coordinator = self.coordinator
-        members = coordinator.members.current if coordinator is not None else {}
+        members = coordinator.members.current.values() if coordinator is not None else ()
+        runs, shown = self._describe_runs(answers)
+        health = peer.health.report()
         status = describe_cluster(
-            peer.config.cluster.name, peer.view.map, members.values(), peer.health.report()
+            peer.config.cluster.name, peer.view.map, members, health, runs.values(), shown
         )
+        updates = self._updates(), answers.updates
         for name, table in status["map"]["tables"].items():
+            table["updates"] = max((one[name] for one in updates if name in one), default=None)
             self._add_local_slices(name, table)
         own = coordinator.members.own_info if coordinator is not None else None
         draining = own is not None and own.leaving
@@ -135,10 +167,43 @@ class StatusBuilder:
         else:
             status["coordinator"] = self._describe_session(coordinator)
         status["events"] = list(peer.membership.events)
-        status["run"] = (self.driver_document or peer.runs.document)()
-        between_runs = self.driver_document is None and not peer.view.map.runs
-        status["last_run"] = peer.runs.last_document() if between_runs else None
+        if shown is None and peer.runs.ended is not None:
+            last = _describe_ended(peer.runs.ended, answers)
+            status["last_run"] = last.current_document()
+            status["overview"] = summarize_run(last)
         return status
+
+    def _describe_runs(self, answers: Answers) -> tuple[dict[str, RunFacts], RunFacts | None]:
+        """Return the facts of each active run, and those of the run that the page shows."""
+        peer = self.peer
+        runs = {name: self._describe_run(run, answers) for name, run in peer.view.map.runs.items()}
+        if self.driven_run is None:
+            default = peer.view.map.default_run
+            served = next(filter(peer.runs.is_primary, runs), None)
+            return runs, runs[served or default.name] if default is not None else None
+        own = self.driven_run()
+        if (seen := runs.get(own.name)) is not None and not own.is_over:
+            # The scheduler tells the driver only of progress, so the driver's copy may be old.
+            document = seen.document or own.document
+            own = runs[own.name] = replace(own, document=document, unreachable=seen.unreachable)
+        return runs, own
+
+    def _describe_run(self, run: RunEntry, answers: Answers) -> RunFacts:
+        document = self.peer.runs.document(run.name)
+        if document is None and run.name in answers.runs:
+            document, _ = answers.runs[run.name]
+        if document is None or document["attempt"] != run.attempt:
+            scheduler = self.peer.view.map.scheduler_chain(run.name).members[0].name
+            return RunFacts(run.name, unreachable=f"its scheduler on {scheduler} does not answer")
+        facts = RunFacts(run.name, document)
+        return facts.without_error() if run.script else facts
+
+    def _updates(self) -> dict[str, int]:
+        """Return the most updates that any of this peer's primary slices has had, by table."""
+        return {
+            name: max((one.n for one in table.slices.values()), default=0)
+            for name, table in self.peer.store.tables.items()
+        }
 
     def _describe_session(self, coordinator: Coordinator) -> CoordinatorDocument:
         leader = coordinator.leader()
@@ -158,12 +223,26 @@ class StatusBuilder:
         }
 
     def _add_local_slices(self, name: str, table: TableDocument) -> None:
-        local = self.peer.store.tables.get(name)
-        table["local_slices"] = len(local.slices) if local is not None else 0
-        if local is not None:
+        if (local := self.peer.store.tables.get(name)) is not None:
+            table["local_slices"] = len(local.slices)
             table["step"] = local.step
             table["applied"] = local.applied
             table["duplicate"] = local.duplicates
             table["rejected"] = local.rejected
             table["staleness"] = {"mean": local.staleness.mean, "max": local.staleness.max}
             table["stopped"] = str(local.stopped) if local.stopped is not None else None
+
+
+def _describe_ended(ended: EndedRun, answers: Answers) -> RunFacts:
+    """Return the facts of a run that has left the cluster map."""
+    document = ended.document or answers.last_run
+    if document is not None and not ended.is_described_by(document):
+        document = None
+    if document is not None and document["phase"] == "finished":
+        ending = Ending(document["status"], ended.time, document["error"])
+        facts = RunFacts(ended.entry.name, document, ending=ending)
+        return facts.without_error() if ended.entry.script else facts
+    # Without a status, the driver may as well have left because the run was complete.
+    is_abandoned = document is not None and ended.is_orphan
+    error = "its driver was gone; resume it from its last checkpoint" if is_abandoned else None
+    return RunFacts(ended.entry.name, document, ending=Ending("ended", ended.time, error))

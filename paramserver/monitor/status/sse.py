@@ -16,11 +16,12 @@ class StatusBroadcaster:
         document: Returns the encoded status document.
     """
 
-    def __init__(self, document: Callable[[], bytes]) -> None:
+    def __init__(self, document: Callable[[], Awaitable[bytes]]) -> None:
         self._document = document
         self._closing = asyncio.Event()
         self._event = b""
         self._second = -1.0
+        self._building = asyncio.Lock()
 
     def close(self) -> None:
         """End every stream after sending the current document."""
@@ -36,9 +37,10 @@ class StatusBroadcaster:
         loop = asyncio.get_running_loop()
         second: float = math.floor(loop.time())
         while authorized():
-            if second > self._second:
-                self._event = b"data: " + self._document() + b"\n\n"
-                self._second = second
+            async with self._building:
+                if second > self._second:
+                    self._event = b"data: " + await self._document() + b"\n\n"
+                    self._second = second
             await send(self._event)
             if second == math.inf:
                 return

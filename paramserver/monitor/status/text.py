@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from paramserver.base import format_age, format_bytes, format_columns, format_rate, pluralize
 from paramserver.cluster import MemberInfo
 from paramserver.monitor.events.progress import (
-    format_activity,
     format_epoch,
     format_metrics,
     format_shares,
@@ -18,6 +17,7 @@ from paramserver.monitor.events.speed import format_spare, format_speed
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.row_usage import SparseTableDocument
 from paramserver.monitor.status.document import ListedRun, Status, TableDocument
+from paramserver.monitor.status.overview import Overview, WorkerOverview
 from paramserver.rpc import is_local
 from paramserver.scheduler import RunDocument, checkpoint_age, workers_in_use
 
@@ -200,39 +200,43 @@ def _queue_lines(status: Status) -> list[str]:
 
 
 def _run_lines(run: ListedRun) -> list[str]:
-    """Describe an active run and its workers; no lines if it has just ended."""
-    if (state := run.get("state")) is None:
-        return [f"run {run['name']}: unreachable: {run['error']}"] if "error" in run else []
+    """Describe an active run and its workers."""
+    overview = run["overview"]
+    if (state := run["state"]) is None:
+        return [f"run {run['name']}: {overview['message']}"]
     times = state["time_breakdown"]["workers"]
     saved = state["checkpoint"]["directory"] is not None
     active = sorted(times.keys() & workers_in_use(state))
-    speed = format_speed(state["speed"]) if state["speed"] else []
+    speed = (
+        format_speed(state["speed"]) if state["speed"] and overview["examples_per_second"] else []
+    )
+    is_waiting = overview["state"] == "waiting" and is_training(state)
     return [
-        f"run {state['run']}: {_progress(state)}",
+        f"run {run['name']}: {_progress(state, overview)}",
         *format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>"),
         *(f"  {format_spare(name, spare)}" for name, spare in state["spares"].items()),
         *([f"  {state['crash_risk']}"] if state["crash_risk"] else []),
         *(f"  {line}" for line in speed),
-        *_worker_problems(state),
-        *(f"  disabled {name}" for name in state["disabled"]),
-        *(f"  {name} waits for the next epoch" for name in state["deferred"]),
-        *([f"  waiting for {state['waits_for']}"] if state["waits_for"] else []),
+        *(f"  {line}" for worker in overview["workers"] if (line := _worker_problem(worker))),
+        *([f"  {overview['message']}"] if is_waiting else []),
         *([f"  {_checkpoint(checkpoint_age(state), saved=saved)}"] if is_training(state) else []),
     ]
 
 
-def _progress(state: RunDocument) -> str:
+def _progress(state: RunDocument, overview: Overview) -> str:
     """Describe a run's progress in one line."""
     if not is_training(state):
-        return format_activity(state) or str(state["status"])
+        message = overview["message"]
+        return f"failed: {overview['error']}" if overview["state"] == "failed" else message
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
     parts.append(_consistency(state))
     if state["local_steps"] is not None:
         parts.append(pluralize(state["local_steps"], "local step"))
     if state["drift"]:
         parts.append(f"drift {state['drift']:.2g} at {state['rate_factor']:.2g} times the rate")
-    speed = f"{format_rate(state['samples_per_second'])} examples/s on average"
-    return ", ".join([*parts, speed, format_workers(state)])
+    if (speed := overview["examples_per_second"]) is not None:
+        parts.append(f"{format_rate(speed)} examples/s on average")
+    return ", ".join([*parts, format_workers(state)])
 
 
 def _consistency(state: RunDocument) -> str:
@@ -245,16 +249,18 @@ def _consistency(state: RunDocument) -> str:
     return f"{name}{bound} with a mean staleness of {staleness['mean']:.1f} pushes of any worker"
 
 
-def _worker_problems(state: RunDocument) -> list[str]:
-    """Return one line per straggler, evicted worker and worker that left."""
-    lines = []
-    for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"])):
-        for name, reason in sorted(workers.items()):
-            if state["eviction_causes"].get(name) == "left":
-                lines.append(f"  {name} left")
-            else:
-                lines.append(f"  {label} {name}: {reason}")
-    return lines
+def _worker_problem(worker: WorkerOverview) -> str | None:
+    """Describe a worker that is absent or does not train, except for a spare."""
+    name = worker["name"]
+    reason = worker["reason"]
+    return {
+        "straggling": f"straggler {name}: {reason}",
+        "unresponsive": f"unresponsive {name}: {reason}",
+        "evicted": f"evicted {name}: {reason}",
+        "left": f"{name} left",
+        "disabled": f"disabled {name}",
+        "deferred": f"{name} {reason}",
+    }.get(worker["state"])
 
 
 def _checkpoint(age: float, *, saved: bool = True) -> str:

@@ -131,9 +131,11 @@ def describe(run: BaseRun, now: float) -> RunDocument:
                 "examples": worker.examples,
                 "samples_per_second": _ratio(worker.examples, seconds - worker.seconds_at_join),
                 "seconds_since_contact": now - worker.last_seen,
+                "responds": run.workers.responds(worker, now),
             }
             for peer, worker in run.workers.active.items()
         },
+        "earlier_examples": dict(run.workers.earlier_examples),
         "spares": describe_spares(run, now),
         "stragglers": stragglers(run, now),
         "stalls": stalls(run),

@@ -82,6 +82,8 @@ class Workers:
         last_preparing: Time of the latest heartbeat of any preparing worker.
         by_name: The active incarnation of each worker name.
         evicted: The evictions, oldest first.
+        earlier_examples: The examples of the incarnations that have left, by the name of each entry
+            of ``evicted``.
         banned: Evicted workers that were at fault and must not rejoin automatically.
         devices: The first two combinations of a host and a kind of device that have joined.
         too_few_since: The time since which fewer workers share a step than it has microbatches.
@@ -104,6 +106,7 @@ class Workers:
     last_preparing: float = 0.0
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, Eviction] = field(default_factory=dict)
+    earlier_examples: dict[str, int] = field(default_factory=dict)
     banned: set[Peer] = field(default_factory=set)
     devices: set[str] = field(default_factory=set)
     too_few_since: float | None = None
@@ -241,6 +244,8 @@ class Workers:
         if worker is not None:
             self.evicted[peer] = eviction
             del self.by_name[peer.name]
+            earlier = self.earlier_examples.get(peer.name, 0)
+            self.earlier_examples[peer.name] = earlier + worker.examples
             if eviction.cause == "left":
                 self.journal.record_worker("left", peer.name, now)
             elif eviction.cause == "not_admitted":
@@ -253,6 +258,8 @@ class Workers:
                 oldest = next(iter(self.evicted))
                 del self.evicted[oldest]
                 self.banned.discard(oldest)
+                if all(other.name != oldest.name for other in self.evicted):
+                    self.earlier_examples.pop(oldest.name, None)
             if not self.is_disabled(worker) and not self.enabled_count:
                 self.empty_since = now
         return worker
@@ -295,6 +302,10 @@ class Workers:
     def heartbeat_timeout(self) -> float:
         """Seconds without any message after which a worker is evicted."""
         return HEARTBEAT_TIMEOUT_FRACTION * self.spec.timeout
+
+    def responds(self, worker: Worker, now: float) -> bool:
+        """Return False if a worker has probably died, or has missed several heartbeats."""
+        return not worker.is_doubtful and now - worker.last_seen < self.heartbeat_timeout / 2
 
     def timed_out(self, now: float) -> Iterable[tuple[PeerId, str]]:
         """Yield the workers that are presumed dead, each with the eviction reason."""

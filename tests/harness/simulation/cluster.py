@@ -37,7 +37,9 @@ RESTART_DELAY = 0.5
 class StatusStub:
     """Replaces the status server, and exposes its callbacks to the test."""
 
-    def __init__(self, status: Callable[[], Any], ready: Callable[[], tuple[str, str]]) -> None:
+    def __init__(
+        self, status: Callable[[], Any], ready: Callable[[], tuple[str, str]], *_: object
+    ) -> None:
         self.status = status
         self.ready = ready
 
@@ -151,8 +153,8 @@ class Member:
         loop = cluster.fabric.loop
         me = new_identity(self.name)
 
-        def show(status: Callable[[], Any], ready: Callable[[], tuple[str, str]]) -> StatusStub:
-            self.document = StatusStub(status, ready)
+        def show(*callbacks: Any) -> StatusStub:
+            self.document = StatusStub(*callbacks)
             return self.document
 
         if self.worker:

@@ -221,5 +221,8 @@ async def test_former_scheduler_does_not_report_its_last_state_as_the_outcome(
         await until(lambda: is_scheduler(successor))
         await successor.drain()  # the last shard stops the run
         result: Result = (await task)[0]
-        await until(lambda: former.runs.last_document() is not None)
-        assert former.runs.last_document() == {"run": result.run, "at": successor.me.name}
+        await until(lambda: former.runs.ended is not None)
+        ended = former.runs.ended
+        assert ended is not None
+        assert (ended.entry.name, ended.scheduler.id) == (result.run, successor.me)
+        assert ended.document is None

@@ -11,6 +11,7 @@ import pytest
 from paramserver.base.identity import new_identity
 from paramserver.errors import TryAgain
 from paramserver.monitor.events.run_page import RunPage
+from paramserver.monitor.status.document import describe_ending
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.events import EventStream
@@ -36,14 +37,13 @@ async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
     async with cluster(both=1, wrap={"peer-0": start.wrap}) as running:
         host = running.host
 
-        def shown() -> dict[str, Any]:
-            run: dict[str, Any] = host._status.document()["run"]
-            return run
+        def shown(part: str = "run") -> Any:
+            return dict(host._status.document())[part]
 
         async with page.attach(host):
             task = asyncio.create_task(running.train(plan, spec, tmp_path, on_progress, follow))
-            await until(lambda: shown().get("waits_for") == "2 workers, has 1")
-            assert "phase" not in shown()
+            await until(lambda: shown("overview")["message"] == "waiting for 2 workers, has 1")
+            assert shown() is None
             second = Peer(
                 host.config,
                 new_identity("second"),
@@ -74,5 +74,7 @@ async def test_the_error_of_a_script_is_not_quoted() -> None:
         with pytest.raises(TryAgain):
             async with page.attach(running.host):
                 raise TryAgain("--token sesame")
-    assert page.document()["status"] == "failed"
-    assert "sesame" not in str(page.document())
+    status = describe_ending("local", page.facts())
+    assert status["overview"] is not None
+    assert status["overview"]["state"] == "failed"
+    assert "sesame" not in str(status)

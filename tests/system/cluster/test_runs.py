@@ -26,7 +26,10 @@ from tests.harness.coordination_clusters import put_config
 from tests.harness.faults.proxy import Proxy
 
 
-async def test_cluster_executes_consecutive_runs(tmp_path: Path) -> None:
+async def test_cluster_executes_consecutive_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("paramserver.monitor.status.survey.TIMEOUT", 30.0)
     async with cluster(both=2) as running:
         for consistency in ("bsp", "asp", "ssp"):
             plan = plan_of(recipe_of(consistency=consistency, train__epochs=1))
@@ -37,14 +40,14 @@ async def test_cluster_executes_consecutive_runs(tmp_path: Path) -> None:
         for peer in running.peers:
             await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 30.0)
             assert not peer.store.tables, "slices of finished runs must be freed"
-        await until(lambda: all(peer.runs.last_document() for peer in running.peers))
-        seen = [peer._status.document() for peer in running.peers]
-        assert [one["run"] for one in seen] == [None, None]
-        here, elsewhere = sorted((one["last_run"] for one in seen), key=len, reverse=True)
-        assert (here["run"], here["status"], here["consistency"]) == (plan.run, "done", "ssp")
-        assert here["curves"]["training"]["examples"][-1] == 1438
-        assert elsewhere["run"] == plan.run
-        assert all(one["time"] >= here["ended"] for one in seen)
+        await until(lambda: all(peer.runs.ended for peer in running.peers))
+        seen: list[Any] = [await peer._status.gather() for peer in running.peers]
+        for status in seen:
+            last = status["last_run"]
+            assert status["run"] is None
+            assert (last["run"], last["status"], last["consistency"]) == (plan.run, "done", "ssp")
+            assert last["curves"]["training"]["examples"][-1] == 1438
+            assert status["time"] >= status["overview"]["ended"]
 
 
 async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:

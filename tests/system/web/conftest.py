@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, async_playwright, expect
+from playwright.async_api import Browser, Page, async_playwright, expect
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
@@ -31,11 +31,22 @@ async def browser() -> AsyncIterator[Browser]:
         await chromium.close()
 
 
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(browser: Browser) -> AsyncIterator[Page]:
+    """A tab of a laptop's size. An exception in a script of the page fails the test."""
+    errors: list[str] = []
+    async with await browser.new_context(viewport={"width": 1280, "height": 800}) as context:
+        opened = await context.new_page()
+        opened.on("pageerror", lambda error: errors.append(str(error)))
+        yield opened
+    assert errors == []
+
+
 @pytest.fixture
 def document() -> dict[str, Any]:
     """The status document of the scheduler's peer in a four-peer cluster that is training."""
     return {
-        "version": 3,
+        "version": 4,
         "cluster": "local",
         "peer": {
             "name": "peer-0",
@@ -94,7 +105,7 @@ def document() -> dict[str, Any]:
                     "target_replicas": 2,
                     "local_slices": 9,
                     "step": 1412,
-                    "applied": 12708,
+                    "updates": 1412,
                     "duplicate": 3,
                     "rejected": 0,
                     "staleness": {"mean": 0.134, "max": 3},
@@ -142,6 +153,7 @@ def document() -> dict[str, Any]:
                     "examples": 90368,
                     "samples_per_second": 9613.6,
                     "seconds_since_contact": 0.04,
+                    "responds": True,
                 },
                 "peer-1": {
                     "incarnation": 124,
@@ -150,6 +162,7 @@ def document() -> dict[str, Any]:
                     "examples": 90112,
                     "samples_per_second": 9586.4,
                     "seconds_since_contact": 2.21,
+                    "responds": True,
                 },
             },
             "time_breakdown": {
@@ -163,6 +176,13 @@ def document() -> dict[str, Any]:
             "evicted": {"peer-10": "no heartbeat for 7.1 s", "peer-3": "told to leave"},
             "eviction_causes": {"peer-3": "left"},
             "waits_for": None,
+            "earlier_examples": {"peer-10": 256},
+            "spares": {},
+            "disabled": [],
+            "deferred": [],
+            "pretraining": None,
+            "stopped_because": None,
+            "elapsed": 80.0,
             "validation": {
                 "last": {
                     "epoch": 3,
@@ -187,11 +207,15 @@ def document() -> dict[str, Any]:
                 },
             },
             "events": [
-                {"elapsed": 0.1, "message": "peer-0 joined"},
-                {"elapsed": 0.8, "message": "training started"},
+                {"elapsed": 0.1, "kind": "joined", "message": "peer-0 joined"},
+                {"elapsed": 0.8, "kind": "phase", "message": "training started"},
                 {"elapsed": 2.0, "kind": "epoch"},
                 {"elapsed": 3.0, "kind": "checkpoint", "message": "saved", "error": None},
-                {"elapsed": 75.2, "message": "peer-10 was evicted: no heartbeat for 7.1 s"},
+                {
+                    "elapsed": 75.2,
+                    "kind": "evicted",
+                    "message": "peer-10 was evicted: no heartbeat for 7.1 s",
+                },
             ],
         },
     }

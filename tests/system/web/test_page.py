@@ -10,8 +10,10 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, Locator, Page, expect
+from playwright.async_api import Locator, Page, expect
 
+from paramserver.monitor.status.document import describe_ending
+from paramserver.monitor.status.overview import Ending, RunFacts, summarize_run
 from paramserver.monitor.status.server import MAX_CONNECTIONS, StatusServer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -60,20 +62,25 @@ class Tab:
         return entries
 
 
+def with_overview(document: dict[str, Any]) -> Any:
+    """Return a document with the overview of its run, unless a test has set one."""
+    if "overview" in document or not (run := document.get("run")):
+        return document
+    return {**document, "overview": summarize_run(RunFacts(run["run"], run))}
+
+
 @pytest_asyncio.fixture(loop_scope="module")
-async def tab(browser: Browser, document: dict[str, Any]) -> AsyncIterator[Tab]:
-    server = StatusServer(lambda: document, lambda: ("ok", "ok"))
+async def tab(page: Page, document: dict[str, Any]) -> AsyncIterator[Tab]:
+    server = StatusServer(lambda: with_overview(document), lambda: ("ok", "ok"))
     address = await server.start("127.0.0.1", 0)
     if "peer-0" in (document.get("members") or ()):
         document["members"]["peer-0"]["status"] = address
-    context = await browser.new_context(viewport={"width": 1100, "height": 900})
-    page = await context.new_page()
     opened = Tab(page, document, server, address)
     page.on("console", lambda entry: opened.errors.append(f"{entry.type}: {entry.text}"))
     page.on("pageerror", lambda error: opened.errors.append(str(error)))
     page.on("request", lambda request: opened.requests.append(request.url))
     yield opened
-    await context.close()
+    await page.close()
     await server.close()
 
 
@@ -85,11 +92,17 @@ async def test_cluster_section(tab: Tab) -> None:
     await tab.expect_text("#subtitle", "Run on cluster local, seen from peer-0")
     await tab.expect_text("#leader", "leader: peer-1")
     await expect(tab.page).to_have_title("60 % mnist-mlp")
+    assert await tab.page.locator("#shards > div > *").all_inner_texts() == [
+        "peer-0",
+        "no slices",
+        "peer-1",
+        "6 primary, 4 backup · 774 KiB",
+    ]
     assert await tab.rows("members") == [
-        ["peer-0 this peer", "shard, worker", "–", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
-        ["peer-1 leader", "shard, worker", "6 primary, 4 backup", "NVIDIA H200", "127.0.0.1:7001"],
-        ["peer-2", "candidate", "–", "–", "127.0.0.1:7002"],
-        ["peer-10", "worker", "–", "numpy", "10.0.0.5:7010"],
+        ["peer-0 this peer", "shard, worker", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
+        ["peer-1 leader", "shard, worker", "NVIDIA H200", "127.0.0.1:7001"],
+        ["peer-2", "candidate", "–", "127.0.0.1:7002"],
+        ["peer-10", "worker", "numpy", "10.0.0.5:7010"],
     ]
     links = await tab.page.locator("#members a").all()
     assert [await link.get_attribute("href") for link in links] == [
@@ -126,7 +139,7 @@ async def test_members_and_elections(tab: Tab) -> None:
 
 
 async def test_cluster_that_serves_only_clients(tab: Tab) -> None:
-    table = {"run": None, "size": 256, "elements": 512, "optimizer": "versioned", "applied": 7}
+    table = {"run": None, "size": 256, "elements": 512, "optimizer": "versioned", "updates": 7}
     tab.document["map"]["tables"] = {"w": {**table, "peers": [{"name": "a"}, {"name": "b"}]}}
     tab.document["members"] = {"a": {"roles": ["shard"]}, "b": {"roles": ["shard"]}}
     tab.document |= {"run": None, "health": {"state": "ok"}}
@@ -161,7 +174,9 @@ async def test_page_passes_its_token_on(tab: Tab) -> None:
 
 
 async def test_a_regression_shows_its_error_in_the_unit_of_the_label(tab: Tab) -> None:
-    tab.document["run"] |= {"target_scale": 5.0, "test_metrics": {"loss": 0.25}}
+    run = tab.document["run"]
+    run["test_metrics"] = {"loss": 0.25}
+    tab.document["overview"] = summarize_run(RunFacts("r", run, target_scale=5.0))
     await tab.open()
     await expect(tab.page.locator("#chart-error svg")).to_be_visible()
     assert float((await tab.numbers())["Test RMSE"][0]) == 2.5
@@ -169,32 +184,24 @@ async def test_a_regression_shows_its_error_in_the_unit_of_the_label(tab: Tab) -
 
 async def test_run_section(tab: Tab) -> None:
     await tab.open()
-    await tab.expect_text("#run-phase", "training")
-    await tab.expect_text("#run-note", "Epoch 4 of 5")
+    await tab.expect_text("#run-state", "training")
+    await tab.expect_text("#run-note", "Epoch 4/5")
     await tab.expect_text("#run-percent", "60 %")
     numbers = await tab.numbers()
     assert numbers["Training time"] == ["9.4 s", "a few seconds left"]
-    assert numbers["Throughput"] == ["19,227", "examples per second"]
-    assert numbers["Steps"] == ["1,412", "by 2 workers"]
+    assert numbers["Throughput"] == ["19,227", "examples/s on average"]
+    assert numbers["Steps"] == ["1,412", ""]
     assert numbers["Best validation"] == ["0.0899", "loss after epoch 2"]
-    assert numbers["Consistency"] == ["SSP", "a lead of at most 4 pushes"]
-    assert numbers["Staleness"][0] == "1.20"
+    assert numbers["Consistency"] == ["SSP", "staleness 1.20, lead ≤ 4"]
     await tab.page.locator("#run-section summary").click()
     facts = await tab.numbers("run-facts")
     assert facts["Examples"] == ["180,736 of 300,000, 128 repeated"]
     assert facts["Pushes"] == ["1,412, 3 duplicate, 0 rejected"]
     assert await tab.rows("workers") == [
-        ["peer-0", "PoCL, cpu-cascadelake", "90,368", "50 %", "9,614", "working"],
-        [
-            "peer-1",
-            "NVIDIA H200",
-            "90,112",
-            "50 %",
-            "9,586",
-            "straggling: no progress for 10.1 s",
-        ],
-        ["peer-10", *4 * "–", "evicted: no heartbeat for 7.1 s"],
-        ["peer-3", *4 * "–", "left"],
+        ["peer-0", "training", "9,614", "90,368", "50 %", ""],
+        ["peer-1", "straggling no progress for 10.1 s", "–", "90,112", "50 %", ""],
+        ["peer-3", "left", "–", "0", "0 %", "–"],
+        ["peer-10", "evicted no heartbeat for 7.1 s", "–", "256", "0 %", "–"],
     ]
     events = await tab.page.locator("#events li").all_inner_texts()
     assert [event.split("\n") for event in events] == [
@@ -207,14 +214,14 @@ async def test_run_section(tab: Tab) -> None:
             "mnist-mlp/model",
             "2.6 MiB",
             "1 of 2",
+            "1,412",
             "9 of 17",
             "1,412",
-            "12,708",
             "3",
             "0",
             "0.13 / 3",
         ],
-        ["other", "1.0 KiB", "2 of 2", "0 of 1", "–", "–", "–", "–", "–"],
+        ["other", "1.0 KiB", "2 of 2", "–", "0 of 1", "–", "–", "–", "–"],
     ]
     assert tab.errors == []
 
@@ -225,7 +232,7 @@ async def test_charts_are_drawn_with_aria_labels(tab: Tab) -> None:
         "loss": "Loss by epoch. training: from 0.900 to 0.0521; validation: from 0.210 to 0.0913.",
         "accuracy": "Accuracy by epoch. training: from 71.0 % to 98.4 %; "
         "validation: from 93.0 % to 97.1 %.",
-        "learning-rate": "Learning rate by epoch. now: from 0.1 to 0.05.",
+        "learning-rate": "Learning rate by epoch. latest: from 0.1 to 0.05.",
     }
     for figure, label in labels.items():
         await expect(tab.page.locator(f"#chart-{figure} svg")).to_have_attribute(
@@ -245,42 +252,44 @@ async def test_charts_are_drawn_with_aria_labels(tab: Tab) -> None:
 
 
 async def test_waiting_run_shows_the_reason(tab: Tab) -> None:
-    tab.document["run"] = {"run": "next", "waits_for": "2 workers, has 1"}
+    waiting = summarize_run(RunFacts("next", waits_for="2 workers, has 1"))
+    tab.document |= {"run": None, "overview": waiting}
     await tab.open()
-    await tab.expect_text("#run-phase", "waiting")
-    await tab.expect_text("#run-note", "Waiting for 2 workers, has 1.")
-    await expect(tab.page.locator("#run")).to_be_hidden()
+    await tab.expect_text("#run-state", "waiting")
+    await tab.expect_text("#run-note", "Waiting for 2 workers, has 1")
+    await expect(tab.page.locator("#run-numbers")).to_be_hidden()
     assert tab.errors == []
 
 
 async def test_last_run_is_shown_until_the_next(tab: Tab) -> None:
     run = tab.document["run"]
     finished = {"phase": "finished", "status": "done", "examples": 300000, "epochs": 5}
-    last = {**run, **finished, "ended": 1000.0, "metrics": {"loss": 0.0617, "accuracy": 0.98}}
+    last = {**run, **finished, "metrics": {"loss": 0.0617, "accuracy": 0.98}}
+    tab.document["overview"] = summarize_run(RunFacts("r", last, ending=Ending("done", 1000.0)))
     tab.document |= {"run": None, "last_run": last, "time": 4723.0}  # the browser's clock differs
     await tab.open()
     await tab.expect_text("#subtitle", "Last run on cluster local, seen from peer-0")
-    await tab.expect_text("#run-phase", "done")
-    ended = "Ended after 5 epochs and 9.4 s of training. That was 1 h 2 min ago."
-    await tab.expect_text("#run-note", ended)
+    await tab.expect_text("#run-state", "done")
+    ended = r"^Ended after 5 epochs and 9 s of training\. That was at [\d:]+, 1 h 2 min ago\.$"
+    await tab.expect_text("#run-note", re.compile(ended))
     assert len(await tab.lines()) == 5
     labels = await tab.page.locator("#chart-loss figcaption b").first.inner_text()
     assert labels == "0.0617", "the last epoch's loss, as in the terminal"
-    tab.document["last_run"] = {"run": "mnist-mlp", "at": "peer-1"}
-    await tab.expect_text(
-        "#run-note", "It has ended. Its scheduler was on peer-1. Open its status page"
-    )
-    tab.document |= {"run": {"run": "next", "at": "peer-1"}, "last_run": None}
+    unknown = summarize_run(RunFacts("r", ending=Ending("ended", 4720.0)))
+    tab.document |= {"last_run": None, "overview": unknown}
+    await tab.expect_text("#run-note", re.compile(r"^Has ended\. That was at [\d:]+, 3.0 s ago\.$"))
+    tab.document["overview"] = summarize_run(RunFacts("next"))
     await tab.expect_text("#name", "next")
     assert tab.errors == []
 
 
 async def test_finished_run_shows_no_error_when_the_server_exits(tab: Tab) -> None:
     await tab.open()
-    tab.document["run"] |= {"phase": "finished", "status": "done"}
+    facts = RunFacts("r", tab.document["run"], ending=Ending("done", 1000.0))
+    tab.document |= describe_ending("local", facts)
     await tab.server.close()  # the last event carries the final status
     await tab.expect_text("#connection", re.compile(r"^final, as of \d\d:\d\d:\d\d$"))
-    await tab.expect_text("#run-phase", "done")
+    await tab.expect_text("#run-state", "done")
     await expect(tab.page.locator("#banner")).to_be_hidden()
     await expect(tab.page.locator("main")).to_have_css("opacity", "1")
 
@@ -295,19 +304,15 @@ async def test_page_updates_live(tab: Tab) -> None:
     }
     del run["workers"]["peer-1"]
     run["stragglers"] = run["evicted"] = {}
-    await tab.expect_text("#run-phase", "testing")
+    await tab.expect_text("#run-state", "testing")
     assert (await tab.numbers())["Test accuracy"] == ["97.9 %", "loss 0.0700"]
     assert len(await tab.rows("workers")) == 1
     run |= {"phase": "finished", "status": "failed", "error": "training diverged at step 7"}
-    await tab.expect_text("#run-phase", "failed")
+    await tab.expect_text("#run-state", "failed")
     await tab.expect_text("#run-error", "training diverged at step 7")
     tab.document["run"] = None
     await tab.expect_text("#run-note", "No run is in progress.")
-    await expect(tab.page.locator("#run")).to_be_hidden()
-    tab.document["run"] = {"run": "next", "at": "peer-1"}
-    await tab.expect_text("#run-note", "Its scheduler is on peer-1. Open its status page")
-    link = tab.page.locator("#run-note a")
-    assert await link.get_attribute("href") == "http://127.0.0.1:41001/"
+    await expect(tab.page.locator("#run-numbers")).to_be_hidden()
     assert tab.errors == []
 
 
@@ -316,18 +321,18 @@ async def test_unreachable_loopback_page_has_no_link(tab: Tab) -> None:
     members["peer-10"]["status"] = "127.0.0.1:41010"
     tab.document["peer"]["address"] = members["peer-0"]["address"] = "a:7000"
     members["peer-2"]["address"] = "a:7002"
-    tab.document["run"] = {"run": "next", "at": "peer-10"}
     await tab.open()
-    await tab.expect_text("#run-note", "Its scheduler is on peer-10.")
-    links = await tab.page.locator("main a").all()
+    links = await tab.page.locator("#members a").all()
     assert [await link.text_content() for link in links] == ["peer-0", "peer-2"]
 
 
-async def test_unchanged_link_keeps_focus(tab: Tab) -> None:
+@pytest.mark.parametrize("part", ["members", "shards", "workers"])
+async def test_focus_stays_on_its_peer_when_the_members_change(tab: Tab, part: str) -> None:
     await tab.open()
-    await tab.page.locator("#members a").nth(1).focus()
-    tab.document["cluster"] = "changed"
-    await tab.expect_text("#subtitle", CHANGED)
+    await tab.page.locator(f"#{part} a").nth(1).focus()
+    for peers in tab.document["members"], tab.document["run"]["workers"]:
+        peers["a"] = peers["b"] = peers.pop("peer-0")
+    await expect(tab.page.locator(f"#{part} a").first).to_have_text("a")
     assert await tab.page.evaluate("document.activeElement.textContent") == "peer-1"
 
 
@@ -347,17 +352,15 @@ def with_payload(value: Any) -> Any:
 
 async def test_time_is_a_stacked_bar_per_worker(tab: Tab) -> None:
     await tab.open()
-    assert await tab.numbers("time") == {
-        "All workers": ["", "60 % compute", "15 % network", "25 % waiting"],
-        "peer-0": ["", "30 % compute", "20 % network", "50 % waiting"],
-        "peer-1": ["", "90 % compute", "10 % network", "0 % waiting"],
-    }
-    segments = tab.page.locator("#time .bar").nth(1).locator("span")
+    await tab.expect_text("#time", "60 % compute 15 % network 25 % waiting")
+    bar = tab.page.locator("#workers .bar").first
+    await expect(bar).to_have_accessible_name("30 % compute, 20 % network, 50 % waiting")
+    segments = bar.locator("span")
     widths = await segments.evaluate_all("all => all.map((one) => one.offsetWidth)")
     assert [width / sum(widths) for width in widths] == pytest.approx([0.3, 0.2, 0.5], abs=0.01)
     assert tab.errors == []
     tab.document["run"] = None
-    await expect(tab.page.locator("#time-section")).to_be_hidden()
+    await expect(tab.page.locator("#workers-section")).to_be_hidden()
 
 
 async def test_speed_is_explained_and_spares_are_listed(tab: Tab) -> None:
@@ -373,29 +376,24 @@ async def test_speed_is_explained_and_spares_are_listed(tab: Tab) -> None:
     await tab.expect_text("#speed-limit", "A step takes 1 s.")
     await tab.expect_text("#speed-advice", f"{XSS_PAYLOAD}.")
     assert await tab.rows("speed-hosts") == [["peer-0", "+80 %"]]
-    assert [row[-1] for row in await tab.rows("workers")][1:3] == ["spare: its link is slow"] * 2
-    assert (await tab.numbers("run-numbers"))["Steps"][1] == "by 1 worker"
+    assert [row[1] for row in await tab.rows("workers")][1::3] == ["spare its link is slow"] * 2
     run["speed"] = None
     await expect(tab.page.locator("#speed-section")).to_be_hidden()
 
 
 async def test_html_in_values_is_escaped(tab: Tab) -> None:
-    hostile = with_payload(tab.document)
+    hostile = with_payload(with_overview(tab.document))
     hostile["members"]["j"] = {"status": "javascript:alert(1)//:80", "address": "x"}
     hostile["members"]["k"] = {"status": "127.0.0.1:80@evil.example:80", "roles": "worker"}
     hostile["members"]["__proto__"] = {"status": "10.0.0.5:1"}
-    hostile["run"]["phase"] = "constructor"
-    hostile["run"] |= {"status": "running", "error": XSS_PAYLOAD}
+    hostile["overview"] |= {"state": "constructor", "error": XSS_PAYLOAD}
     tab.document.clear()
     tab.document.update(hostile)
     await tab.open()
     await tab.expect_text("#subtitle", f"Run on cluster {XSS_PAYLOAD}, seen from {XSS_PAYLOAD}")
-    await tab.expect_text("#run-phase", "constructor")
+    await tab.expect_text("#run-state", "constructor")
     await tab.expect_text("#run-error", XSS_PAYLOAD)
-    assert (await tab.rows("workers"))[2][0::5] == [
-        f"{XSS_PAYLOAD}peer-10",
-        f"evicted: {XSS_PAYLOAD}",
-    ]
+    assert (await tab.rows("workers"))[2][:2] == [XSS_PAYLOAD, f"{XSS_PAYLOAD} {XSS_PAYLOAD}"]
     assert (await tab.rows("tables"))[0][0] == f"{XSS_PAYLOAD}mnist-mlp/model"
     links = await tab.page.locator("main a").all()
     assert [await link.get_attribute("href") for link in links] == ["http://10.0.0.5:1/"]
@@ -407,9 +405,9 @@ async def test_html_in_values_is_escaped(tab: Tab) -> None:
 @pytest.mark.parametrize(
     "document",
     [
-        {"version": 3},
+        {"version": 4},
         {
-            "version": 3,
+            "version": 4,
             "cluster": None,
             "peer": None,
             "coordinator": None,
@@ -418,12 +416,13 @@ async def test_html_in_values_is_escaped(tab: Tab) -> None:
             "run": None,
         },
         {
-            "version": 3,
+            "version": 4,
             "peer": {"roles": None},
             "coordinator": {"leader": None, "term": None},
             "members": {"a": None, "b": {}},
             "map": {"tables": {"t": None}},
             "run": {"run": "r", "phase": None, "workers": None, "evicted": None},
+            "overview": {"name": "r", "workers": [None], "notices": [None]},
         },
     ],
 )
@@ -432,7 +431,7 @@ async def test_incomplete_document_is_rendered(tab: Tab) -> None:
     await expect(tab.page.locator("main")).to_be_visible()
     text = await tab.page.locator("body").inner_text()
     assert not re.search(r"undefined|null|NaN|Infinity|\[object", text)
-    assert ("no leader" in text) == ("members" in tab.document)
+    assert ("no leader" in text) == bool(tab.document.get("members"))
     assert "Invalid" not in text
     assert tab.errors == []
 
@@ -448,7 +447,7 @@ async def test_offline_peer_shows_a_banner_until_it_returns(tab: Tab) -> None:
     )
     await tab.expect_text("#connection", "offline")
     await tab.expect_text("#run-percent", "60 %")
-    restarted = StatusServer(lambda: tab.document, lambda: ("ok", "ok"))
+    restarted = StatusServer(lambda: with_overview(tab.document), lambda: ("ok", "ok"))
     host, port = tab.address.split(":")
     await restarted.start(host, int(port))
     try:
@@ -480,9 +479,9 @@ async def test_page_resubscribes_after_a_disconnect(tab: Tab) -> None:
 
 async def test_version_mismatch_prompts_a_reload(tab: Tab) -> None:
     await tab.open()
-    tab.document["version"] = 4
+    tab.document["version"] = 5
     await tab.expect_text(
-        "#banner", "This peer now sends version 4 of the status document: reload the page."
+        "#banner", "This peer now sends version 5 of the status document: reload the page."
     )
 
 
@@ -498,9 +497,7 @@ async def test_no_third_party_requests(tab: Tab) -> None:
         (320, "light"),
         (1400, "dark"),
         pytest.param(320, "dark", marks=pytest.mark.long),
-        pytest.param(390, "light", marks=pytest.mark.long),
         pytest.param(390, "dark", marks=pytest.mark.long),
-        pytest.param(768, "light", marks=pytest.mark.long),
         pytest.param(768, "dark", marks=pytest.mark.long),
         pytest.param(1400, "light", marks=pytest.mark.long),
     ],
@@ -516,6 +513,77 @@ async def test_layout_fits_the_viewport(tab: Tab, width: int, scheme: Any) -> No
     assert (sum(levels) / 3 > 127) == (scheme == "light")
 
 
+def grow(document: dict[str, Any], count: int) -> None:
+    """Give a document ``count`` peers that are all shards and workers, and a loss that ends small."""
+    names = [f"peer-{index}" for index in range(count)]
+    run = document["run"]
+    document["members"] = dict.fromkeys(names, document["members"]["peer-0"])
+    document["health"] = {"state": "ok", "checkpoints": {run["run"]: {"age": 9.0, "saved": True}}}
+    held = [{"name": name, "slices": 16 // count, "backups": 16 // count} for name in names]
+    table = document["map"]["tables"]["mnist-mlp/model"] | {"slices": 16, "peers": held}
+    document["map"]["tables"] = {"mnist-mlp/model": table}
+    run["workers"] = dict.fromkeys(names, run["workers"]["peer-0"])
+    run["time_breakdown"]["workers"] = dict.fromkeys(names, run["time_breakdown"]["total"])
+    run["stragglers"] = run["evicted"] = {}
+    run["curves"]["training"]["metrics"]["loss"] = [2.3, 0.05, 0.0075, 0.002, 0.001, 0.0004]
+
+
+@pytest.mark.parametrize("count", [2, 16])
+async def test_first_screen_has_the_loss_the_leader_the_shards_and_the_workers(
+    tab: Tab, count: int
+) -> None:
+    grow(tab.document, count)
+    await tab.open()
+    page = tab.page
+    rows = page.locator("#workers tbody tr")
+    shards = page.locator("#shards > div")
+    await expect(rows).to_have_text([re.compile(r"^peer-\d+training9,614")] * count)
+    await expect(shards).to_contain_text([f"{16 // count} primary, {16 // count} backup"] * count)
+    # The notice of a lost worker is there too, and must push nothing off the screen.
+    for part in (
+        *map(page.locator, ("#problems", "#chart-loss svg", "#leader")),
+        rows.last,
+        shards.last,
+    ):
+        await expect(part).to_be_in_viewport(ratio=1)
+    assert (
+        float(await rows.last.evaluate("row => parseFloat(getComputedStyle(row).fontSize)")) >= 14
+    )
+    await page.locator("#cluster summary").click()
+    text = await page.locator("body").inner_text()
+    assert (text.count("mnist-mlp"), len(re.findall("(?i)epoch 4", text))) == (1, 1)
+    points = str(await page.locator("#chart-loss polyline").first.get_attribute("points")).split()
+    heights = [float(point.split(",")[1]) for point in points]
+    assert heights[-1] - heights[2] > 40, "the fall from 0.0075 to 0.0004, in pixels"
+
+
+FAULTS = """() => [...document.querySelectorAll(".scroll, th, td, dt, dd")].flatMap((element) => {
+  if (element.matches(".scroll")) {
+    const { scrollWidth, clientWidth, scrollHeight, clientHeight } = element;
+    const hides = scrollWidth > clientWidth || scrollHeight > clientHeight;
+    return hides ? [`${element.firstChild.id} scrolls`] : [];
+  }
+  const node = document.createTreeWalker(element, NodeFilter.SHOW_TEXT).nextNode();
+  return [...(node?.data ?? "").matchAll(/\\w+/g)].flatMap(({ 0: word, index }) => {
+    const range = new Range();
+    range.setStart(node, index);
+    range.setEnd(node, index + word.length);
+    return range.getClientRects().length > 1 ? [`${word} is broken`] : [];
+  });
+})"""
+
+
+@pytest.mark.parametrize("width", [390, 768])
+async def test_narrow_page_hides_no_row_and_breaks_no_word(tab: Tab, width: int) -> None:
+    tab.document["members"]["peer-0"]["device"] = "pthread-AMD EPYC, PoCL 3.0-rc2 for x86-64-v4"
+    grow(tab.document, 16)
+    await tab.page.set_viewport_size({"width": width, "height": 800})
+    await tab.open()
+    await expect(tab.page.locator("#tables")).to_be_visible()
+    assert await tab.page.evaluate(FAULTS) == []
+    assert await tab.page.evaluate("document.documentElement.scrollWidth") <= width
+
+
 async def test_health_is_at_the_top(tab: Tab) -> None:
     problem = {"kind": "under_replicated", "message": XSS_PAYLOAD, "peers": ["peer-1"]}
     checkpoints = {"a": {"age": 75.0, "saved": True}, "b": {"age": 12.0, "saved": False}}
@@ -528,23 +596,25 @@ async def test_health_is_at_the_top(tab: Tab) -> None:
         {"name": "a", "scheduler": "peer-1", "workers": ["peer-0", "peer-1"], "waits_for": None},
         {"name": "b", "scheduler": "peer-0", "workers": [], "waits_for": "a worker"},
     ]
+    for listed in tab.document["runs"]:
+        listed["overview"] = summarize_run(RunFacts("r", tab.document["run"], listed["waits_for"]))
     tab.document["queue"] = [{"name": "c", "waits_for": "memory"}]
     tab.document["map"]["tables"]["other"]["checkpoint_age"] = 30.0
     await tab.open()
-    await tab.expect_text("main > :first-child #health-state", "degraded")
-    await tab.expect_text("#problems li", f"Under-replicated{XSS_PAYLOAD}")
+    await tab.expect_text("header #health-state", "degraded")
+    await tab.expect_text("main > :first-child li:first-child", f"Under-replicated{XSS_PAYLOAD}")
     await tab.expect_text(
         "#health-note", "2 shards · 3 workers · 2 tables · oldest table checkpoint 30 s ago (other)"
     )
     await expect(tab.page).to_have_title("degraded · 60 % mnist-mlp")
     assert await tab.rows("runs") == [
-        ["a", "active", "2", "1 min 15 s ago"],
+        ["a", "training epoch 4/5", "2", "1 min 15 s ago"],
         ["b", "waiting for a worker", "0", "none for 12 s"],
-        ["c", "queued (1 of 1), waiting for memory", "–", "–"],
+        ["c", "queued 1 of 1, waiting for memory", "–", "–"],
     ]
     tab.document.update(health={"state": "ok", "problems": []}, runs=[], queue=[])
     await tab.expect_text("#health-state", "healthy")
-    await expect(tab.page.locator("#problems")).to_be_hidden()
+    await expect(tab.page.locator("#problems b")).to_have_text(["Workers"])
     await expect(tab.page.locator("#runs")).to_be_hidden()
     assert not tab.errors
 

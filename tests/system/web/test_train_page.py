@@ -36,7 +36,7 @@ async def test_page_follows_the_run_and_lingers(
         match = re.search(r"status page: (http://\S+)", running.stderr)
         assert match is not None
         await page.goto(match[1])
-        phase = page.locator("#run-phase")
+        phase = page.locator("#run-state")
         rows = page.locator("#workers tbody tr")
         await expect(phase).to_have_text(re.compile("training|validating"))
         await expect(rows).to_have_count(2)
@@ -59,7 +59,7 @@ async def test_page_follows_the_run_and_lingers(
         await expect(phase).to_have_text("done")
         await expect(page.locator("#run-numbers dt").first).to_have_text("Test accuracy")
         await expect(page.locator("#run-note")).to_contain_text("after 10 epochs")
-        await expect(rows.first).to_contain_text("done")
+        await expect(rows.first).to_contain_text("ended")
         running.type("\x03")
         assert running.end() == 0, "the run's own exit code"
     await expect(page.locator("#connection")).to_have_text(re.compile("^final"))

@@ -95,7 +95,7 @@ class RecipeSuccessor(Successor[Plan[RecipeTask]], TrainingSession):
             return
         least = plan.task.recipe.cluster.min_workers
         members = peer.coordinator.members
-        peer.show_run(page.document)
+        peer.show_run(page.facts)
         page.waits_for = lambda: missing_peers(
             members.current.values(), plan.run, RECIPE_TASK, least, 1
         )

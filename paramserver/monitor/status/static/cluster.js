@@ -1,9 +1,16 @@
-// Renders the cluster section: members and their events, tables, and this peer.
+// Renders the cluster: its shards and leader, its members and their events, tables, and this peer.
 
-import { descriptionList, byId, eventList, show, table, write } from "/static/dom.js";
-import { DASH, bytes, clientTables, count, duration, entries, isNumber, list, map, mean, statusUrl, text } from "/static/text.js";
+import { byId, cell, child, descriptionList, eventList, keyedChildren, show, table, write } from "/static/dom.js";
+import { DASH, bytes, clientTables, count, duration, entries, isNumber, list, map, mean, statusUrl, text, timeOfDay } from "/static/text.js";
+
+const MANY_SHARDS = 5; // more than this are listed in two columns
 
 export function renderCluster(status) {
+  const known = entries(status.members).length > 0 || Boolean(status.peer);
+  const details = byId("cluster");
+  if (known && details.hidden) details.open = !status.overview || Object.keys(map(map(status.coordinator).faults)).length > 0;
+  for (const part of ["shards-section", "members-section", "cluster"]) show(byId(part), known);
+  renderShards(status);
   renderMembers(status);
   renderEvents(status);
   renderClientTables(status);
@@ -14,26 +21,50 @@ export function renderCluster(status) {
 // A member without roles is a driver, or else only a candidate in the election.
 const rolesOf = (member) => list(member.roles).join(", ") || (member.driver ? "driver" : "candidate");
 
-// Describes the slices of all tables that a peer holds.
-function slicesOf(status, name) {
-  const held = entries(map(status.map).tables).flatMap(([, entry]) => list(entry.peers).map(map).filter((peer) => peer.name === name));
-  const total = (key) => count(held.reduce((sum, peer) => sum + (isNumber(peer[key]) ? peer[key] : 0), 0));
-  return held.length === 0 ? DASH : `${total("slices")} primary, ${total("backups")} backup`;
+// Returns what each peer holds of all tables, by its name: slices, backups and bytes.
+function holdings(status) {
+  const held = new Map();
+  for (const [, entry] of entries(map(status.map).tables)) {
+    for (const { name, slices, backups } of list(entry.peers).map(map)) {
+      const sum = held.get(name) ?? { slices: 0, backups: 0, size: 0 };
+      held.set(name, { slices: sum.slices + slices, backups: sum.backups + backups, size: sum.size + (size(entry) * (slices + backups)) / entry.slices });
+    }
+  }
+  return held;
+}
+
+function renderShards(status) {
+  const coordinator = map(status.coordinator);
+  const leader = coordinator.leader ? `leader: ${coordinator.leader}` : "no leader";
+  write(byId("leader"), leader + (coordinator.state === "connected" ? "" : `, coordinator ${text(coordinator.state)}`));
+  const held = holdings(status);
+  const reducers = new Set(list(status.runs).flatMap((run) => list(map(run).reducers)));
+  const shards = entries(status.members).filter(([name, member]) => list(member.roles).includes("shard") || reducers.has(name));
+  const many = shards.length > MANY_SHARDS;
+  byId("shards").classList.toggle("many", many);
+  show(byId("no-shards"), shards.length === 0);
+  keyedChildren(byId("shards"), shards.map(([name]) => name), "div").forEach((row, index) => {
+    const [name, member] = shards[index];
+    const own = held.get(name);
+    const parts = [
+      own && `${count(own.slices)} primary, ${count(own.backups)} backup`,
+      own && !many && `${isNumber(own.size) ? bytes(own.size) : "not counted yet"}`,
+      reducers.has(name) && "adds up gradients",
+    ];
+    cell(child(row, 0, "dt"), { text: name, href: statusUrl(status, name), mark: member.leaving ? "draining" : "" });
+    write(child(row, 1, "dd"), parts.filter(Boolean).join(" · ") || "no slices");
+  });
 }
 
 function renderMembers(status) {
   const coordinator = map(status.coordinator);
   const me = map(status.peer).name;
-  const leader = coordinator.leader ? `leader: ${coordinator.leader}` : "no leader";
-  const state = coordinator.state === "connected" ? "" : `, coordinator ${text(coordinator.state)}`;
-  write(byId("leader"), leader + state);
   const badges = (name) => [name === coordinator.leader ? "leader" : "", name === me ? "this peer" : ""].filter(Boolean).join(", ");
   table(
     "members",
     [
       ["Peer", ([name]) => ({ text: name, href: statusUrl(status, name), mark: badges(name) })],
       ["Roles", ([, member]) => rolesOf(member)],
-      ["Slices", ([name]) => slicesOf(status, name)],
       ["Device", ([, member]) => text(member.device)],
       ["Address", ([, member]) => text(member.address)],
     ],
@@ -46,8 +77,7 @@ function renderMembers(status) {
 }
 
 function renderEvents(status) {
-  const timeOf = (event) => (isNumber(event.time) ? new Date(1000 * event.time).toLocaleTimeString("en-GB") : DASH);
-  eventList("cluster-events", list(status.events).map(map).map((event) => [timeOf(event), text(event.message)]));
+  eventList("cluster-events", list(status.events).map(map).map((event) => [timeOfDay(event.time), text(event.message)]));
 }
 
 function renderClientTables(status) {
@@ -62,7 +92,7 @@ function renderClientTables(status) {
       ["Shards", ([, entry]) => text(shards(entry))],
       ["Values", ([, entry]) => (entry.size === 0 ? "sparse" : count(entry.elements)), true],
       ["Size", ([, entry]) => bytes(size(entry)), true],
-      ["Updates of this peer's slices", ([, entry]) => count(entry.applied), true],
+      ["Updates", ([, entry]) => count(entry.updates), true],
     ],
     tables,
     "",
@@ -71,16 +101,16 @@ function renderClientTables(status) {
 
 function renderTables(status) {
   const clusterMap = map(status.map);
-  write(byId("tables-note"), isNumber(clusterMap.revision) ? `cluster map ${clusterMap.revision}; counts cover this peer's slices` : "");
+  write(byId("tables-note"), isNumber(clusterMap.revision) ? `cluster map ${clusterMap.revision}; the columns after the local slices cover only those` : "");
   table(
     "tables",
     [
       ["Table", ([name]) => name],
       ["Size", ([, entry]) => bytes(size(entry)), true],
       ["Replicas", ([, entry]) => `${count(entry.replicas)} of ${count(entry.target_replicas)}`, true],
+      ["Updates", ([, entry]) => count(entry.updates), true],
       ["Local slices", ([, entry]) => `${count(entry.local_slices)} of ${count(entry.slices)}`, true],
       ["Step", ([, entry]) => count(entry.step), true],
-      ["Applied", ([, entry]) => count(entry.applied), true],
       ["Duplicate", ([, entry]) => count(entry.duplicate), true],
       ["Rejected", ([, entry]) => count(entry.rejected), true],
       ["Staleness, mean / max", ([, entry]) => staleness(map(entry.staleness)), true],

@@ -1,15 +1,14 @@
 // Draws line charts over epochs or versions as SVG, with the latest values in the caption.
 
 import { child, trim, write } from "/static/dom.js";
-import { count, isNumber, short } from "/static/text.js";
+import { isNumber, short } from "/static/text.js";
 
-const WIDTH = 340;
-const HEIGHT = 168;
-const LEFT = 46;
+const LEFT = 52;
 const RIGHT = 8;
 const TOP = 8;
 const BOTTOM = 24;
 const MAX_DOTS = 24;
+const LOGARITHMIC_FROM = 10; // the ratio of the largest to the smallest value
 
 function svgElement(name, attributes, text = "") {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
@@ -26,6 +25,30 @@ function ticks(low, high) {
   const result = [];
   for (let at = Math.ceil(low / step - 1e-9); at * step <= high + step * 1e-9; at += 1) result.push(at * step + 0); // not -0
   return result;
+}
+
+// Returns up to about six round tick values for a logarithmic axis.
+function logarithmicTicks(low, high) {
+  const [first, last] = [Math.floor(Math.log10(low)), Math.floor(Math.log10(high))];
+  const decades = Math.log10(high / low);
+  const factors = decades <= 2 ? [1, 2, 5] : decades <= 3 ? [1, 3] : [1];
+  const result = [];
+  for (let power = first; power <= last; power += Math.ceil(decades / 6)) result.push(...factors.map((factor) => factor * 10 ** power));
+  return result.filter((value) => value >= low && value <= high);
+}
+
+// Returns the y axis for some values: its ticks, and a function from a value to its height from 0 to 1.
+// A loss falls by orders of magnitude, and on a linear axis all but its start would look flat.
+function axisOf(values, { floor = Infinity, ceiling = -Infinity, mayBeLogarithmic = false }) {
+  const least = Math.min(...values.filter((value) => value > 0));
+  let low = Math.min(floor, ...values);
+  let high = Math.max(ceiling, ...values);
+  if (mayBeLogarithmic && low >= 0 && high >= LOGARITHMIC_FROM * least) {
+    const height = (value) => Math.log(Math.max(value, least) / least) / Math.log(high / least);
+    return { ticks: logarithmicTicks(least, high), height, isLogarithmic: true };
+  }
+  if (low === high) [low, high] = low === 0 ? [0, 1] : [low - Math.abs(low) / 2, high + Math.abs(high) / 2];
+  return { ticks: ticks(low, high), height: (value) => (value - low) / (high - low), isLogarithmic: false };
 }
 
 // Splits points into line segments at missing values.
@@ -52,37 +75,36 @@ function caption(figure, title, curves, format) {
 }
 
 // Draws curves, each {name, points: [{x, y}], latest, label}, whose name
-// selects the color. The y axis extends at least down to `floor` and up to `ceiling`.
-export function draw(figure, { title, curves, format, tick, floor = Infinity, ceiling = -Infinity }) {
+// selects the color. A linear y axis extends at least down to `floor` and up to `ceiling`.
+export function draw(figure, { title, curves, format, tick, ...scale }) {
   const lines = curves.map((curve) => ({ ...curve, segments: segments(curve.points) }));
   const all = lines.flatMap((line) => line.segments.flat());
   caption(figure, title, curves, format);
+  const plot = child(figure, 1, "div");
+  plot.className = all.length === 0 ? "plot empty" : "plot";
   if (all.length === 0) {
-    const empty = child(figure, 1, "p");
-    empty.className = "empty";
-    write(empty, "No data yet.");
+    write(plot, "No data yet.");
     return;
   }
-  const ys = all.map((point) => point.y);
-  let low = Math.min(floor, ...ys);
-  let high = Math.max(ceiling, ...ys);
-  if (low === high) [low, high] = low === 0 ? [0, 1] : [low - Math.abs(low) / 2, high + Math.abs(high) / 2];
+  const { clientWidth: width, clientHeight: height } = plot;
+  const axis = axisOf(all.map((point) => point.y), scale);
   const first = Math.min(...all.map((point) => point.x));
   const last = Math.max(...all.map((point) => point.x));
   const start = first < last / 4 || first === last ? 0 : first;
   const end = last > start ? last : start + 1;
-  const toX = (x) => (LEFT + ((x - start) / (end - start)) * (WIDTH - LEFT - RIGHT)).toFixed(1);
-  const toY = (y) => (HEIGHT - BOTTOM - ((y - low) / (high - low)) * (HEIGHT - BOTTOM - TOP)).toFixed(1);
+  const toX = (x) => (LEFT + ((x - start) / (end - start)) * (width - LEFT - RIGHT)).toFixed(1);
+  const toY = (y) => (height - BOTTOM - axis.height(y) * (height - BOTTOM - TOP)).toFixed(1);
 
   const parts = [];
-  for (const y of ticks(low, high)) {
-    parts.push(svgElement("line", { class: "grid", x1: LEFT, x2: WIDTH - RIGHT, y1: toY(y), y2: toY(y) }));
+  for (const y of axis.ticks) {
+    parts.push(svgElement("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: toY(y), y2: toY(y) }));
     parts.push(svgElement("text", { x: LEFT - 7, y: Number(toY(y)) + 4, "text-anchor": "end" }, tick(y)));
   }
-  parts.push(svgElement("text", { x: 0, y: HEIGHT - 6, "text-anchor": "start" }, "epoch"));
+  if (axis.isLogarithmic) parts.push(svgElement("text", { x: width - RIGHT, y: TOP + 12, "text-anchor": "end" }, "log scale"));
+  parts.push(svgElement("text", { x: 0, y: height - 6, "text-anchor": "start" }, "epoch"));
   for (const x of ticks(start, end)) {
-    const atEdge = Number(toX(x)) > WIDTH - 20;
-    parts.push(svgElement("text", { x: atEdge ? WIDTH - RIGHT : toX(x), y: HEIGHT - 6, "text-anchor": atEdge ? "end" : "middle" }, short(x)));
+    const atEdge = Number(toX(x)) > width - 20;
+    parts.push(svgElement("text", { x: atEdge ? width - RIGHT : toX(x), y: height - 6, "text-anchor": atEdge ? "end" : "middle" }, short(x)));
   }
   for (const line of lines) {
     for (const segment of line.segments) {
@@ -97,9 +119,9 @@ export function draw(figure, { title, curves, format, tick, floor = Infinity, ce
     const values = line.segments.flat();
     return values.length > 0 ? `${line.label ?? line.name}: from ${format(values[0].y)} to ${format(values.at(-1).y)}` : "";
   });
-  const svg = figure.querySelector("svg") ?? svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
+  const svg = figure.querySelector("svg") ?? svgElement("svg", { role: "img" });
+  svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
   svg.setAttribute("aria-label", `${title} by epoch. ${descriptions.filter(Boolean).join("; ")}.`);
   svg.replaceChildren(...parts);
-  if (svg.parentElement !== figure) figure.append(svg);
-  figure.querySelector("p")?.remove();
+  if (svg.parentElement !== plot) plot.replaceChildren(svg);
 }

@@ -26,12 +26,33 @@ export function trim(parent, length) {
   while (parent.children.length > length) parent.lastElementChild.remove();
 }
 
-// Renders a cell from a string, or from {text, href, mark} with an optional link and badge.
-function cell(element, value) {
-  const { text = value, href = null, mark = "" } = typeof value === "object" ? value : {};
-  const inner = child(element, 0, href === null ? "span" : "a");
+// Gives a parent one child for each key, and returns them. A child keeps its key, so that the focus
+// stays on the same peer when others come and go.
+export function keyedChildren(parent, keys, tag) {
+  const seen = new Map();
+  const unique = keys.map((key) => `${seen.set(key, (seen.get(key) ?? 0) + 1).get(key)} ${key}`);
+  const wanted = new Set(unique);
+  for (const element of [...parent.children]) if (!wanted.has(element.dataset.key)) element.remove();
+  const existing = new Map([...parent.children].map((element) => [element.dataset.key, element]));
+  let next = parent.firstElementChild;
+  return unique.map((key) => {
+    const element = existing.get(key) ?? document.createElement(tag);
+    element.dataset.key = key;
+    if (element === next) next = next.nextElementSibling;
+    else parent.insertBefore(element, next);
+    return element;
+  });
+}
+
+// Renders a cell from a string, or from {text, href, mark, kind, draw}: a link, a note after the text, the
+// color of a dot before it, and a function that fills the cell instead are all optional.
+export function cell(element, value) {
+  const { text = value, href = null, mark = "", kind = "", draw = null } = typeof value === "object" ? value : {};
+  const inner = child(element, 0, draw !== null ? "div" : href === null ? "span" : "a");
   if (href !== null && inner.getAttribute("href") !== href) inner.setAttribute("href", href);
-  write(inner, text);
+  if (kind !== "") inner.dataset.kind = kind;
+  if (draw !== null) draw(inner);
+  else write(inner, text);
   if (mark !== "") {
     const badge = child(element, 1, "span");
     badge.className = "mark";
@@ -53,15 +74,14 @@ export function table(id, columns, rows, empty) {
     write(th, title);
   });
   trim(head, columns.length);
-  rows.forEach((row, at) => {
-    const tr = child(body, at, "tr");
+  const names = rows.map((row) => columns[0][1](row));
+  keyedChildren(body, names.map((name) => name.text ?? name), "tr").forEach((tr, at) => {
     columns.forEach(([title, read, number], index) => {
       const element = child(tr, index, index === 0 ? "th" : "td");
-      const value = read(row);
+      const value = read(rows[at]);
       if (index === 0) element.scope = "row";
       else element.dataset.label = title;
       element.className = [number ? "number" : "", value === DASH ? "blank" : ""].join(" ").trim();
-      element.removeAttribute("colspan");
       cell(element, value);
     });
     trim(tr, columns.length);
@@ -72,9 +92,7 @@ export function table(id, columns, rows, empty) {
     td.className = "empty";
     td.colSpan = columns.length;
     cell(td, empty);
-    trim(tr, 1);
   }
-  trim(body, Math.max(rows.length, 1));
 }
 
 // Renders a list of events, the newest first, or hides its section if there is none. Each is [time, message].

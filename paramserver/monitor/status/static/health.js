@@ -1,7 +1,7 @@
-// Renders the top of the page: the cluster's problems, its runs, and the age of its checkpoints.
+// Renders the top of the page: the cluster's health, its problems, and its other runs.
 
 import { byId, child, show, table, trim, write } from "/static/dom.js";
-import { DASH, clientTables, count, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
+import { DASH, clientTables, count, counted, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
 
 const KIND_LABELS = {
   peer_refused: "Peer refused",
@@ -26,20 +26,19 @@ const KIND_LABELS = {
   replicas_differ: "Replicas differ",
 };
 
+const HARMLESS = new Set(["lone_host", "replicas_differ"]);
+
 export function renderHealth(status) {
   const health = map(status.health);
-  show(byId("health"), health.state !== undefined);
-  if (health.state === undefined) return;
-  const problems = list(health.problems).map(map);
   const healthy = health.state === "ok";
-  byId("health").dataset.kind = byId("health-state").dataset.kind = healthy ? "good" : "bad";
+  // A driver whose run is over has no cluster, and the health of an offline peer's is not known.
+  show(byId("health"), health.state !== undefined && health.state !== "ended");
+  byId("health-state").dataset.kind = healthy ? "good" : "bad";
   write(byId("health-state"), healthy ? "healthy" : text(health.state));
   write(byId("health-note"), note(status));
-  renderProblems(problems);
+  renderAlerts(list(health.problems).map(map), list(map(status.overview).notices).map(map));
   renderRuns(status, map(health.checkpoints));
 }
-
-const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
 function note(status) {
   const members = entries(status.members);
@@ -58,42 +57,41 @@ function note(status) {
   return parts.join(" · ");
 }
 
-function renderProblems(problems) {
+// Renders the cluster's problems, and then the recent losses and returns of workers in one line.
+function renderAlerts(problems, notices) {
+  const alerts = problems.map(({ kind, message }) => [HARMLESS.has(kind) ? "warn" : "bad", Object.hasOwn(KIND_LABELS, kind) ? KIND_LABELS[kind] : text(kind), text(message)]);
+  if (notices.length > 0) alerts.push(["warn", "Workers", notices.map(({ message, age }) => `${text(message)} (${duration(age)} ago)`).join(" · ")]);
   const element = byId("problems");
-  show(element, problems.length > 0);
-  problems.forEach((problem, index) => {
+  show(element, alerts.length > 0);
+  alerts.forEach(([kind, title, message], index) => {
     const item = child(element, index, "li");
-    write(child(item, 0, "b"), Object.hasOwn(KIND_LABELS, problem.kind) ? KIND_LABELS[problem.kind] : text(problem.kind));
-    write(child(item, 1, "span"), text(problem.message));
+    item.dataset.kind = kind;
+    write(child(item, 0, "b"), title);
+    write(child(item, 1, "span"), message);
   });
-  trim(element, problems.length);
+  trim(element, alerts.length);
 }
 
+// Lists the active and the queued runs, unless the page is about the only one.
 function renderRuns(status, checkpoints) {
   const active = list(status.runs).map(map);
   const queue = list(status.queue).map((run, index) => ({ ...map(run), place: index + 1 }));
   const state = (run) => {
-    const waiting = run.waits_for ? `waiting for ${run.waits_for}` : "active";
-    return run.place === undefined ? waiting : `queued (${run.place} of ${queue.length}), ${waiting}`;
-  };
-  // Only the peers that follow a run know its spares.
-  const workers = (run) => {
-    const known = map(status.run).run === run.name ? map(map(status.run).spares) : {};
-    const spares = list(run.workers).filter((name) => Object.hasOwn(known, name)).length;
-    const inUse = count(list(run.workers).length - spares);
-    return spares > 0 ? `${inUse} + ${count(spares)} spare` : inUse;
+    if (run.place !== undefined) return { text: "queued", mark: `${run.place} of ${queue.length}, waiting for ${text(run.waits_for)}` };
+    const { state, message } = map(run.overview);
+    return text(message).startsWith(state) ? text(message) : { text: text(state), mark: text(message) };
   };
   const checkpoint = (run) => {
     const { age, saved } = map(checkpoints[run.name]);
     return isNumber(age) ? (saved ? `${duration(age)} ago` : `none for ${duration(age)}`) : DASH;
   };
-  show(byId("runs-section"), active.length + queue.length > 0);
+  show(byId("runs-section"), [...active, ...queue].some((run) => run.name !== map(status.overview).name));
   table(
     "runs",
     [
       ["Run", (run) => ({ text: text(run.name), href: run.scheduler ? statusUrl(status, run.scheduler) : null })],
       ["State", state],
-      ["Workers", (run) => (run.place === undefined ? workers(run) : DASH), true],
+      ["Workers", (run) => (run.place === undefined ? count(list(run.workers).length) : DASH), true],
       ["Last checkpoint", checkpoint, true],
     ],
     [...active, ...queue],

@@ -4,25 +4,40 @@ import { renderCluster } from "/static/cluster.js";
 import { byId, show, write } from "/static/dom.js";
 import { renderHealth } from "/static/health.js";
 import { renderRows } from "/static/rows.js";
-import { renderRun, selectRun, progressOf } from "/static/run.js";
-import { list, map, text, withToken } from "/static/text.js";
+import { percentOf, renderCharts, renderRun } from "/static/run.js";
+import { isNumber, list, map, text, withToken } from "/static/text.js";
 
-const VERSION = 3;
+const VERSION = 4;
 const STALE_TIMEOUT = 2500; // ms without a document before the page starts polling
 const POLL_TIMEOUT = 2000;
 const RESUBSCRIBE_INTERVAL = 15000;
 
 function renderHeader(status) {
-  const [run, active] = selectRun(status);
+  const overview = map(status.overview);
   const peer = map(status.peer);
   const via = list(peer.roles).length > 0 ? `, seen from ${text(peer.name)}` : "";
-  const cluster = `cluster ${text(status.cluster)}`;
-  const name = run.run === undefined ? `Cluster ${text(status.cluster)}` : text(run.run);
+  const named = overview.name !== undefined;
+  const ended = isNumber(overview.ended);
+  const name = named ? text(overview.name) : `Cluster ${text(status.cluster)}`;
   write(byId("name"), name);
-  write(byId("subtitle"), run.run === undefined ? via.slice(2) : `${active ? "Run" : "Last run"} on ${cluster}${via}`);
-  const percentage = progressOf(run) === null ? "" : `${Math.floor(100 * progressOf(run))} % `;
-  const progress = run.phase === "finished" ? `${text(run.status)} · ` : percentage;
-  document.title = `${map(status.health).state === "degraded" ? "degraded · " : ""}${progress}${name}`;
+  write(byId("subtitle"), named ? `${ended && status.peer ? "Last run" : "Run"} on cluster ${text(status.cluster)}${via}` : via.slice(2));
+  const progress = ended ? `${text(overview.state)} ·` : percentOf(overview);
+  document.title = [map(status.health).state === "degraded" ? "degraded ·" : "", progress, name].filter(Boolean).join(" ");
+}
+
+function renderStatus(status) {
+  shown = status;
+  show(byId("main"), true);
+  for (const render of [renderHeader, renderHealth, renderRun, renderRows, renderCluster, renderCharts]) render(status);
+}
+
+// Returns a status without its claims about the present, which an offline peer cannot vouch for.
+function lastKnown(status) {
+  const overview = map(status.overview);
+  const workers = list(overview.workers).map((worker) => ({ ...map(worker), state: "unknown", reason: null, examples_per_second: null }));
+  const past = { ...overview, state: "offline", message: `last seen: ${text(overview.message)}`, examples_per_second: null, seconds_left: null, workers, notices: [] };
+  const isLive = overview.name !== undefined && !isNumber(overview.ended);
+  return { ...status, time: null, health: {}, runs: list(status.runs).map((run) => ({ ...map(run), overview: { state: "unknown" } })), overview: isLive ? past : status.overview };
 }
 
 // Connection handling
@@ -32,10 +47,11 @@ let visibleSince = Date.now();
 let events = null;
 let subscribedAt = 0;
 let polling = false;
-let phase = null; // of the current run, null without one
+let latest = {}; // the last document
+let shown = null; // that document, or what remains true of it
 
 function setConnection(state, message) {
-  byId("connection").dataset.state = state;
+  byId("connection").dataset.state = document.body.dataset.connection = state;
   write(byId("connection"), message);
 }
 
@@ -48,32 +64,21 @@ function render(status, state, message) {
     write(byId("banner"), `This peer now sends version ${text(status.version)} of the status document: reload the page.`);
     return;
   }
-  phase = map(status.run).phase ?? null;
-  renderHeader(status);
-  renderHealth(status);
-  renderRun(status);
-  renderRows(status);
-  const cluster = byId("cluster");
-  const known = status.members !== undefined;
-  if (known && cluster.hidden) cluster.open = selectRun(status)[0].run === undefined || Object.keys(map(map(status.coordinator).faults)).length > 0;
-  show(cluster, known);
-  show(byId("members-section"), known);
-  if (known) renderCluster(status);
-  show(byId("main"), true);
-  byId("main").removeAttribute("data-stale");
+  latest = status;
+  renderStatus(status);
 }
 
 // A driver's server exits with its run. That is not an error, and the page keeps the final values.
 function showOffline() {
-  if (phase === "finished") {
-    setConnection("final", `final, as of ${lastUpdate.toLocaleTimeString("en-GB")}`);
+  const time = lastUpdate?.toLocaleTimeString("en-GB");
+  if (map(latest.health).state === "ended" && isNumber(map(latest.overview).ended)) {
+    setConnection("final", `final, as of ${time}`);
     return;
   }
-  const message = lastUpdate === null ? "This peer is not responding." : `This peer stopped responding at ${lastUpdate.toLocaleTimeString("en-GB")}.`;
   setConnection("offline", "offline");
-  write(byId("banner"), lastUpdate === null ? message : `${message} Showing the last known values.`);
+  write(byId("banner"), lastUpdate === null ? "This peer is not responding." : `This peer stopped responding at ${time}. Showing the last known values.`);
   show(byId("banner"), true);
-  byId("main").setAttribute("data-stale", "");
+  if (shown !== null) renderStatus(lastKnown(latest));
   document.title = `offline · ${document.title.replace(/^offline · /, "")}`;
 }
 
@@ -82,6 +87,7 @@ function subscribe() {
   events?.close();
   events = new EventSource(withToken("/events"));
   events.onmessage = (event) => render(JSON.parse(event.data), "live", "live");
+  events.onerror = poll;
 }
 
 async function poll() {
@@ -114,12 +120,14 @@ function checkConnection() {
 document.addEventListener("visibilitychange", () => {
   if (document.hidden) {
     // Browsers limit connections per host, so a hidden tab stays subscribed only during a run.
-    if (phase === null) events?.close();
+    if (!latest.overview || isNumber(latest.overview.ended)) events?.close();
     return;
   }
   visibleSince = Date.now();
   subscribe();
 });
+
+window.addEventListener("resize", () => shown && renderCharts(shown));
 
 subscribe();
 setInterval(checkConnection, 1000);

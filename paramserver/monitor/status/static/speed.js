@@ -1,9 +1,9 @@
 // Renders the explanation of a run's speed: what limits a step, what would help, and what each host adds.
 
 import { byId, show, table, write } from "/static/dom.js";
-import { DASH, count, isNumber, list, map, text } from "/static/text.js";
+import { DASH, capitalized, count, isNumber, list, map, text } from "/static/text.js";
 
-const sentence = (words) => `${text(words).replace(/^./, (first) => first.toUpperCase())}.`;
+const sentence = (words) => `${capitalized(text(words))}.`;
 
 function gain({ speedup }) {
   if (!isNumber(speedup)) return DASH;
@@ -11,8 +11,8 @@ function gain({ speedup }) {
   return `${percent < 0 ? "−" : "+"}${count(Math.abs(percent))} %`;
 }
 
-export function renderSpeed(run) {
-  const speed = map(run.speed);
+export function renderSpeed(overview, run) {
+  const speed = isNumber(overview.examples_per_second) ? map(run.speed) : {};
   show(byId("speed-section"), Boolean(speed.message));
   write(byId("speed-limit"), sentence(speed.message));
   const advice = map(speed.advice);

@@ -6,7 +6,7 @@ export const list = (value) => (Array.isArray(value) ? value : []);
 export const isNumber = (value) => typeof value === "number" && Number.isFinite(value);
 export const text = (value) => (value === null || value === undefined || value === "" ? DASH : String(value));
 
-const byName = new Intl.Collator("en", { numeric: true });
+export const byName = new Intl.Collator("en", { numeric: true });
 
 export function entries(value) {
   return Object.entries(map(value)).map(([name, inner]) => [name, map(inner)]).sort(([a], [b]) => byName.compare(a, b));
@@ -19,10 +19,15 @@ const grouped = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 export const count = (value) => (isNumber(value) ? grouped.format(value) : DASH);
 export const loss = (value) => (isNumber(value) ? value.toPrecision(3) : DASH);
 const compact = new Intl.NumberFormat("en", { maximumSignificantDigits: 3, notation: "compact" });
-export const short = (value) => (isNumber(value) ? compact.format(value) : DASH);
+const isTiny = (value) => value !== 0 && Math.abs(value) < 1e-4;
+export const short = (value) => (!isNumber(value) ? DASH : isTiny(value) ? Number(value.toPrecision(3)).toExponential() : compact.format(value));
 export const speed = (value) => (value < 10 ? short(value) : count(value));
 export const mean = (value) => (isNumber(value) ? value.toFixed(value < 10 ? 2 : 0) : DASH);
 export const percent = (value) => (isNumber(value) ? `${(100 * value).toFixed(value < 1 ? 1 : 0)} %` : DASH);
+
+export const capitalized = (words) => words.replace(/^./, (first) => first.toUpperCase());
+export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+export const timeOfDay = (seconds) => (isNumber(seconds) ? new Date(1000 * seconds).toLocaleTimeString("en-GB") : DASH);
 
 export function duration(seconds) {
   if (!isNumber(seconds)) return DASH;

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -20,8 +20,9 @@ from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status import metrics
-from paramserver.monitor.status.document import describe_cluster
+from paramserver.monitor.status.document import describe_cluster, describe_ending
 from paramserver.monitor.status.metrics import StatusCollector
+from paramserver.monitor.status.overview import RunFacts
 from paramserver.scheduler.machine.kinds import TABLE_MACHINE
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.table.run import TableRun
@@ -123,6 +124,7 @@ def document(**other: Any) -> dict[str, Any]:
                     "target_replicas": 2,
                     "checkpoint_age": None,
                     "rows": {},
+                    "updates": 10,
                     "local_slices": 9,
                     "step": 12,
                     "applied": 100,
@@ -222,7 +224,7 @@ def test_time_is_a_counter_by_worker_and_kind() -> None:
 
 
 def test_a_driver_whose_cluster_has_ended_exports_only_its_run() -> None:
-    values = samples({"version": 3, "cluster": "local", "run": run_document()})
+    values = samples(describe_ending("local", RunFacts("mnist", cast(Any, run_document()))))
     assert values
     assert all(name.startswith("paramserver_run_") for name, _ in values)
 

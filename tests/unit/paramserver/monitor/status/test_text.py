@@ -16,8 +16,9 @@ from paramserver.config import parse_table_spec
 from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status.document import describe_cluster, describe_tables
+from paramserver.monitor.status.overview import RunFacts, summarize_run
 from paramserver.monitor.status.text import format_status, format_tables
-from tests.harness.run_states import notice, state
+from tests.harness.run_states import notice, state, worker
 from tests.unit.paramserver.cluster.leader.test_decisions import RUN, member
 
 
@@ -30,12 +31,17 @@ def table(**changes: Any) -> dict[str, Any]:
     return {"run": "r", "rows": {}, "checkpoint_age": None, "peers": [], **changes}
 
 
+def listed(facts: RunFacts) -> dict[str, Any]:
+    overview = summarize_run(facts)
+    return {"name": facts.name, "state": facts.document, "overview": overview, "reducers": []}
+
+
 def lines_of(*peers: MemberInfo, run: Any = None, tables: Any = None, **changes: Any) -> list[str]:
     """Format the status of a cluster with these peers, or else with one that has no role."""
     status: Any = describe_cluster(
         "lab", ClusterMap(), peers or [peer("a")], GetHealthReply([], {}, {})
     )
-    status["runs"] = [{"state": run, "reducers": []}] if run else []
+    status["runs"] = [listed(RunFacts(run["run"], run))] if run else []
     status["map"]["tables"] = tables or {}
     status["coordinator"] = {"kind": "embedded", "hosted_by": "launcher", "leader": "launcher"}
     return format_status(status | changes)
@@ -51,7 +57,11 @@ def test_peers_and_progress_are_formatted() -> None:
         peer("third", "shard"),
     ]
     run = state(
-        run="digits-1", total_epochs=3, stragglers={"w": "its device hangs"}, consistency="bsp"
+        run="digits-1",
+        total_epochs=3,
+        stragglers={"w": "its device hangs"},
+        consistency="bsp",
+        workers={"w": worker(), "both": worker()},
     )
     counts = ("both", 3, 0), ("other", 0, 2), ("third", 1, 2)
     held = [{"name": name, "slices": own, "backups": backups} for name, own, backups in counts]
@@ -94,7 +104,6 @@ def test_the_reducers_of_a_script_are_named() -> None:
     status = describe_cluster(
         "lab", placed.with_reducers("r", [shard]), members, GetHealthReply([], {}, {})
     )
-    status["runs"][0]["state"] = state(run="r")
     assert format_status(status)[1:3] == [
         "  other  a:1  shard (no slices)           http://a:2/",
         "  used   a:1  shard (no slices), reducer  http://a:2/",
@@ -168,6 +177,7 @@ def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
     run = state(
         run="r", workers={}, evicted=evicted, eviction_causes={"a": "left"}, waits_for="a worker"
     )
+    assert lines_of(run=run)[2].endswith("pushes of any worker, 0 workers"), "it has no speed"
     assert lines_of(run=run)[3:] == [
         "  a left",
         "  evicted b: no heartbeat",
@@ -178,12 +188,11 @@ def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
 
 def test_each_active_and_queued_run_is_shown() -> None:
     runs = [
-        {"name": "r", "state": state(run="r", phase="initialize")},
-        {"name": "s", "state": None, "error": "b:1 timed out"},
-        {"name": "ended", "state": None},
+        listed(RunFacts("r", state(phase="initialize"))),
+        listed(RunFacts("s", unreachable="unreachable: b:1 timed out")),
     ]
     queue = [{"name": "t", "waits_for": "2 workers, has 1"}, {"name": "u", "waits_for": "memory"}]
-    assert lines_of(runs=[{**run, "reducers": []} for run in runs], queue=queue)[2:] == [
+    assert lines_of(runs=runs, queue=queue)[2:] == [
         "run r: initializing the weights",
         "run s: unreachable: b:1 timed out",
         "run t: queued (1 of 2), waiting for 2 workers, has 1",
