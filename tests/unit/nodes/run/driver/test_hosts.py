@@ -145,6 +145,7 @@ def test_resume_command_names_the_hosts() -> None:
     ("options", "cause"),
     [
         ("--on ssh", "needs --hosts"),
+        ("--on ssh --hosts a --set cluster.advertise=b:7001", "takes no port"),
         ("--host-gpus a=0", "needs --on ssh"),
         ("--on ssh --hosts a --host-gpus 0,1", "gpu-box=0,2"),
         ("--on ssh --hosts a --host-gpus b=0", "b is not among"),
