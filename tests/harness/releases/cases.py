@@ -52,6 +52,7 @@ CASES = {
     "ssh": Case(storage.write_ssh_record),
     "search": Case(runs.write_search, resume=runs.resume_search),
     "tables": Case(storage.write_tables, resume=storage.restore_tables),
+    "tensors": Case(storage.write_tensors, resume=storage.restore_tensors),
     "detached": Case(storage.write_detached_run, resume=storage.finish_detached_run),
 }
 NEED_TORCH = ("torch", "stopped", "local")

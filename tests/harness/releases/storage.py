@@ -21,6 +21,7 @@ from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
 from paramserver import Optimizer, SyncClient, __version__, connect_sync
 from paramserver.checkpoint import open_directory
 from paramserver.client.run_config import observe
+from paramserver.cluster.map_pages import MAX_PLAIN_TABLES
 from paramserver.config import ClusterConfig, SshConfig
 from paramserver.launch import Packages, PeerTemplates, SurveyedHost
 from paramserver.remote import DaemonSettings
@@ -35,6 +36,7 @@ from tests.harness.releases.runs import NUMPY, command, predict, write_inputs
 SIZE = 2048
 IDS = np.array([-(1 << 62), 0, 1, 2, 3, 1 << 40])
 CREDENTIAL_FILE = "credential.json"
+TENSORS = [f"encoder.layers.{number}.attention.weight" for number in range(4)]
 
 
 def _start(home: Path, count: int) -> AbstractContextManager[Shards]:
@@ -78,8 +80,7 @@ def _read(client: SyncClient, when: str) -> Results:
     }
 
 
-def write_tables(home: Path) -> None:
-    """Leave tables whose cluster has lost a primary and then crashed, twice."""
+def _write_credential(home: Path) -> None:
     (home / "secret").touch(0o600)
     (home / "secret").write_text("a-public-secret-that-only-tests-use\n")
     command(
@@ -91,6 +92,11 @@ def write_tables(home: Path) -> None:
         "--secret-file=secret",
         f"--output={CREDENTIAL_FILE}",
     )
+
+
+def write_tables(home: Path) -> None:
+    """Leave tables whose cluster has lost a primary and then crashed, twice."""
+    _write_credential(home)
     optimizer = Optimizer(name="momentum", learning_rate=0.25, momentum=0.5)
     policy = {"weight": np.zeros((2, 2)), "bias": np.zeros(1, np.int64)}
     for value in (0, 2):
@@ -117,6 +123,27 @@ def restore_tables(home: Path) -> Results:
         results = _read(client, "restored")
         _update(client, 4)
         return results | _read(client, "updated")
+
+
+def write_tensors(home: Path) -> None:
+    """Leave a map with pages and layouts, and tensors that have missed some of Adam's steps."""
+    _write_credential(home)
+    weights = dict.fromkeys(TENSORS, np.zeros(3))
+    with _start(home, 2) as running, _connect(home, running) as client:
+        for number in range(MAX_PLAIN_TABLES + 1):
+            table = client.create_table(f"t{number}", weights, optimizer=Optimizer(name="adam"))
+            for count in range(1, len(TENSORS)):
+                table.push(dict.fromkeys(TENSORS[:count], np.arange(3) + count + number))
+            table.checkpoint()
+        running.stop(signal.SIGKILL)
+
+
+def restore_tensors(home: Path) -> Results:
+    """Read the tables after a push, whose result depends on the steps that each tensor has missed."""
+    gradient = dict.fromkeys(TENSORS, np.ones(3))
+    with _start(home, 1) as running, _connect(home, running) as client:
+        pulled = {name: client.open_table(name).push_pull(gradient) for name in client.tables()}
+    return {name: [one[tensor].tolist() for tensor in TENSORS] for name, one in pulled.items()}
 
 
 def write_ssh_record(home: Path) -> None:
