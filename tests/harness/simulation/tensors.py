@@ -71,8 +71,10 @@ class TensorScenario:
 class _Writer:
     """Pushes random tensors, and checks random ones after each update."""
 
-    def __init__(self, random: Random, optimizer: Optimizer, *, has_steps: bool) -> None:
-        self._random = random
+    def __init__(self, world: DurableCluster, optimizer: Optimizer, *, has_steps: bool) -> None:
+        self._world = world
+        self._random = world.loop.random
+        self._commutes = optimizer.reset_every is None  # pushes of different tensors
         self._has_steps = has_steps
         self._oracle = PerTensorOptimizer(ONES, optimizer)
         self.finishing = False
@@ -97,27 +99,33 @@ class _Writer:
             ]
             await asyncio.gather(*pushes)
             self._check(await table.pull(names, step=random.choice((None, step + 1))))
+        elif self._commutes and random.random() < 0.3:  # so that a batch has several updates
+            parts = [{name: array} for name, array in gradient.items()]
+            for part in parts:
+                self._oracle.step(part)
+            await asyncio.gather(*map(table.push, parts))
         else:
             self._oracle.step(gradient, rate=rate)
             self._check(await table.push_pull(gradient, names, learning_rate=rate))
+        _compare_replicas(self._world, self._oracle.updates)
 
     def _check(self, weights: Tensors) -> None:
         if wrong := differences(weights, self._oracle.weights):
             raise InvariantViolation(f"{wrong} are wrong after update {self._oracle.updates}")
 
 
-def _compare_replicas(world: DurableCluster) -> None:
-    """Check that all replicas of a slice with the same number of updates are identical."""
-    seen: dict[tuple[int, int], object] = {}
+def _compare_replicas(world: DurableCluster, updates: int) -> None:
+    """Check that the replicas of a slice that have had all ``updates`` are identical."""
+    seen: dict[int, object] = {}
     for member in world.up:
         replicator = member.peer._replicator if member.peer is not None else None
         table = replicator._tables.get(TABLE) if replicator is not None else None
         for index, local in table.slices.items() if table is not None else ():
             state = local.state
-            if state.current is not None:
+            if state.current is not None and state.n == updates:
                 arrays = [array.tobytes() for array in (state.current.array, *state.state)]
                 content = arrays, state.skips, state.step
-                if seen.setdefault((index, state.n), content) != content:
+                if seen.setdefault(index, content) != content:
                     raise InvariantViolation(f"the replicas of slice {index} differ at {state.n}")
 
 
@@ -135,7 +143,7 @@ async def run_tensor_scenario(
         weight_decay=0.1,
         reset_every=scenario.reset_every,
     )
-    writer = _Writer(loop.random, optimizer, has_steps=scenario.has_steps)
+    writer = _Writer(world, optimizer, has_steps=scenario.has_steps)
 
     async def use() -> None:
         table = await world.client.create_table(
@@ -146,7 +154,6 @@ async def run_tensor_scenario(
             min_slice_bytes=4096,
         )
         await writer.write(table)
-        _compare_replicas(world)
         if scenario.restores:
             await table.checkpoint()
 
@@ -158,7 +165,6 @@ async def run_tensor_scenario(
         table = await world.client.open_table(TABLE)
         for _ in range(5):
             await writer.update(table)
-        _compare_replicas(world)
         events["restores"] += 1
 
     await world.start()
