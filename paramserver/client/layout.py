@@ -139,9 +139,8 @@ class Layout:
         found: dict[int, Any] = {}
         try:
             self._take(self._root, value, found)
-        except (
-            _Irregular
-        ):  # it may still be a whole gradient, and otherwise this says what is wrong
+        except _Irregular:
+            # It may still be a whole gradient, and otherwise this says what is wrong.
             return Gradient([flatten(self._name, value, self.spec)])
         indices = sorted(found)
         arrays = [

@@ -50,9 +50,8 @@ class DeferredSignals:
             for number, handler in self._handlers.items():
                 _signal.signal(number, handler)
         finally:
-            self._patience = (
-                -math.inf
-            )  # if a restored handler has raised, `_receive` stays for others
+            # If a restored handler has raised, `_receive` stays in place for the others.
+            self._patience = -math.inf
             if self._arrived:
                 with contextlib.ExitStack() as stack:  # which runs all, even if one of them raises
                     for number in reversed(self._arrived):

@@ -134,9 +134,7 @@ class PushHandlers(ShardHandlers):
             request.require_room(body=body)
         except Overloaded:  # an error would make the worker send its push again
             return Response(outcome)
-        outcome.versions.extend(
-            versions
-        )  # `replace` would take a twentieth of a small request's time
+        outcome.versions.extend(versions)  # `replace` is slow
         return Response(outcome, body)
 
     async def _reply_with_shadows(
