@@ -99,6 +99,7 @@ nav:
       - reference/script-checks.md
       - reference/events.md
       - reference/metrics.md
+      - reference/status.md
       - reference/glossary.md
   - Development:
       - development/testing.md

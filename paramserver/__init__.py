@@ -4,21 +4,23 @@ Train the built-in models with `train`, `search`, `evaluate` and `load`, or brin
 with `connect` or `connect_sync`. Each name is imported on first use, so ``import paramserver`` is fast
 and imports neither numpy nor pyopencl.
 
-This package is the parameter server, and the part of training that knows no model. The workers that
-compute gradients are in `nodes`. Each subpackage below may import only those that follow it.
+This package is the parameter server, and the part of training that knows no model. The code that
+computes gradients is in `nodes`. Each subpackage below may import only those that follow it.
 
 - `cli`: the command framework, and the commands that operate a cluster.
 - `remote`: runs that outlive their submitter, on SSH hosts or on a standing cluster.
 - `launch`: starts and supervises peers, on this machine or on a cluster manager.
 - `peer`: one process of a cluster. Start reading at `peer.peer`, which assembles the parts below.
 - `monitor`: status, health, progress, diagnostics and the cost model.
-- `training`: the driver of a run, and its workers, which pull weights and push deltas or gradients.
+- `worker`: pulls weights, trains, and pushes deltas or gradients.
+- `training`: the driver of a run, and the protocols through which a run knows its model.
 - `files`: the file service, and the cache on each machine.
 - `checkpoint`: checkpoints of runs and of tables, and the storage that holds them.
 - `client`: the handles with which programs pull weights and push gradients.
 - `scheduler`: assigns a run's examples to its workers.
 - `shard`: stores slices of tables, applies deltas and gradients to them, and replicates them.
-- `cluster`: membership, the leader, and the map of which peers hold which slices.
+- `cluster`: the leader's decisions, and the map of which peers hold which slices.
+- `coordination`: membership and the leader's election, in ZooKeeper or an embedded store.
 - `rpc`: requests and replies between processes.
 - `config`: a peer's configuration, and the specifications of tables and runs.
 - `migrations`: converts what earlier releases have stored.

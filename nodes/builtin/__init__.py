@@ -6,7 +6,7 @@ The kernels themselves are in `paramserver_kernels`. PyTorch and JAX scripts are
 - `recipe` defines the configuration of a training run. Start reading there, and then at `driver`.
 - `data` reads and preprocesses datasets.
 - `models` builds a graph of layers, runs its forward and backward passes, and writes model files.
-- `worker` computes gradients, local steps and evaluations on a worker's device.
+- `learning` computes gradients, local steps and evaluations on a worker's device.
 - `driver` submits a recipe as a run, and `api` has the Python functions that do so, such as `train`.
 - `solvers` has the full-batch methods, such as L-BFGS.
 - `inference` predicts with a trained model, evaluates it, and serves it over HTTP.
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from nodes.builtin.inference.serving.service import PredictionService
     from nodes.builtin.inference.trained import TrainedModel, load
     from nodes.builtin.interop.library import export_onnx, import_keras
+    from nodes.builtin.learning.backend import RecipeBackend
     from nodes.builtin.models.file import MODEL_FILE, read_pretrained
     from nodes.builtin.models.model import Model
     from nodes.builtin.models.pretraining.plan import Pretraining
@@ -66,6 +67,5 @@ if TYPE_CHECKING:
     from nodes.builtin.search.report import SearchResult, format_score, format_table
     from nodes.builtin.search.session import SearchSession, record_error
     from nodes.builtin.search.space import format_point, parse_options, parse_space
-    from nodes.builtin.worker.backend import RecipeBackend
 else:
     __getattr__ = lazy_exports(__name__)

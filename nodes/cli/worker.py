@@ -119,7 +119,7 @@ def worker(
         _run_workers(worker_commands(found, name or name_on_host(kind), config, common))
     from nodes.builtin import RecipeBackend
     from paramserver.cli import run_in_foreground
-    from paramserver.training import WorkerRole
+    from paramserver.worker import WorkerRole
 
     shared_cache = config.cluster.shared_cache
     backend = RecipeBackend(device_config, shared_cache, report_startup_progress)

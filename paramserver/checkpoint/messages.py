@@ -8,8 +8,8 @@ import zstandard
 from pydantic import Field, TypeAdapter
 
 from paramserver.base import PeerId
-from paramserver.cluster import Member
 from paramserver.cluster.messages import Folder, StoredTable
+from paramserver.coordination import Member
 from paramserver.errors import BadMessage
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft

@@ -16,7 +16,7 @@ from paramserver.config import is_tunneled
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
-    from paramserver.cluster import MemberInfo
+    from paramserver.coordination import MemberInfo
 
 
 def drain(

@@ -17,7 +17,7 @@ from paramserver.launch import find_local_run
 
 if TYPE_CHECKING:
     from paramserver.client import Operator
-    from paramserver.cluster import MemberInfo
+    from paramserver.coordination import MemberInfo
 
 
 class ClusterTarget(NamedTuple):

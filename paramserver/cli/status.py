@@ -13,8 +13,8 @@ from paramserver.base import encode_json, run_loop
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.client import Operator
-from paramserver.cluster import MemberInfo
 from paramserver.config import parse_strict, read_status_tokens
+from paramserver.coordination import MemberInfo
 from paramserver.errors import NotReady, RequestFailed, UserError
 from paramserver.monitor import RunFacts, Status, describe_cluster, format_status
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 
 from paramserver.base import HEDGE_DELAY, PeerId, hedged_request
-from paramserver.cluster import Member
+from paramserver.coordination import Member
 from paramserver.errors import NotReady, RequestFailed, Unreachable
 from paramserver.rpc import Channel, Dialer
 

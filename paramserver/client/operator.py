@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
-from paramserver.cluster import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
+from paramserver.coordination import MemberInfo
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, UserError
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler import RunDocument

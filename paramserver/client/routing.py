@@ -14,8 +14,9 @@ from typing import Any
 
 from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
-from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, TableEntry
+from paramserver.cluster import ClusterMap, MapPoller, MapSource, TableEntry
 from paramserver.config import TableSpec
+from paramserver.coordination import Member
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,

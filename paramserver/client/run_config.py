@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import call_in_daemon_thread, new_identity, run_loop
-from paramserver.cluster import Coordinator, MemberInfo, connect_observer, is_name
 from paramserver.config import (
     ClusterConfig,
     ClusterSecret,
@@ -17,6 +16,7 @@ from paramserver.config import (
     merge_flags,
     read_secret,
 )
+from paramserver.coordination import Coordinator, MemberInfo, connect_observer, is_name
 from paramserver.errors import NotReady, UserError
 from paramserver.rpc import Identity, TcpNetwork
 

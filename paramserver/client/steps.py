@@ -20,8 +20,9 @@ from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.client.rows import RowPayload
 from paramserver.client.selection import Selection
-from paramserver.cluster import Member, TableEntry
+from paramserver.cluster import TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
+from paramserver.coordination import Member
 from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError, UserError
 from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import (

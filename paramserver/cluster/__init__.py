@@ -2,17 +2,15 @@
 
 The cluster map assigns every slice and every scheduler to a chain of peers. An elected leader changes
 the map, and all other peers follow it. This package stores no weights (see `paramserver.shard`) and
-assigns no examples (see `paramserver.scheduler`).
+assigns no examples (see `paramserver.scheduler`). The election is in `paramserver.coordination`.
 
     map                 the cluster map; start reading here
     map_entries         its members, chains, tables and runs
     map_pages           how a map with many tables is serialized
     layouts             the names and shapes of tables' arrays, which are kept outside the map
-    member_info         what a peer tells the cluster about itself
     map_view            a process's cached map, and how a client refreshes it
     history             the cluster's ID, which maps descend from which, and how diverged maps merge
     stored_map          compares the coordinator's map with the cached one
-    coordination/       membership, leader election and records in ZooKeeper or the embedded store
     leader/             decides how the map changes: placement, failover, rebalancing, admission
     failure_detector    finds dead and unresponsive peers before their sessions expire
     chain               the chain replication protocol, for slices and schedulers alike
@@ -35,14 +33,6 @@ if TYPE_CHECKING:
         Replica,
         ReplicaRole,
     )
-    from paramserver.cluster.coordination.connecting import connect_observer, open_store
-    from paramserver.cluster.coordination.coordinator import Coordinator
-    from paramserver.cluster.coordination.documents import Document
-    from paramserver.cluster.coordination.layout import is_name
-    from paramserver.cluster.coordination.records import Records
-    from paramserver.cluster.coordination.store.embedded import EmbeddedStore
-    from paramserver.cluster.coordination.store.reconnect import use_private_jitter
-    from paramserver.cluster.coordination.store.session import CoordinationStore
     from paramserver.cluster.failure_detector import FailureDetector, has_exited, is_gone
     from paramserver.cluster.history import initial_map, last_change
     from paramserver.cluster.joining import (
@@ -53,12 +43,7 @@ if TYPE_CHECKING:
         register,
         verify_membership,
     )
-    from paramserver.cluster.layouts import (
-        SplitSpec,
-        digest_of,
-        join_spec,
-        split_spec,
-    )
+    from paramserver.cluster.layouts import SplitSpec, digest_of, join_spec, split_spec
     from paramserver.cluster.leader.admission import MAX_QUEUED_RUNS, STAGED_COPIES, table_bytes
     from paramserver.cluster.leader.durable import (
         RESTORE_PENDING,
@@ -83,14 +68,7 @@ if TYPE_CHECKING:
         read_map,
         removed_members,
     )
-    from paramserver.cluster.map_entries import (
-        STARVED,
-        Chain,
-        Member,
-        RunEntry,
-        TableEntry,
-        TableStorage,
-    )
+    from paramserver.cluster.map_entries import STARVED, Chain, RunEntry, TableEntry, TableStorage
     from paramserver.cluster.map_view import (
         CLIENT_CLOSED_MESSAGE,
         LocalMap,
@@ -100,7 +78,6 @@ if TYPE_CHECKING:
         RemoteMap,
         fetch_layout,
     )
-    from paramserver.cluster.member_info import MAX_UNREACHABLE, MemberInfo
     from paramserver.cluster.run_specs import read_spec
     from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
     from paramserver.cluster.stored_map import StoredMap

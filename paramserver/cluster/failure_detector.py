@@ -11,7 +11,7 @@ Both kinds count as `unreachable`, and the leader fails their slices over immedi
 is silent, the leader assumes that it is partitioned itself and steps down.
 
 A false positive costs a replica but never an update: leader writes are fenced, and a live member
-registers again before its slices count as lost (see `paramserver.cluster.coordination.removal`).
+registers again before its slices count as lost (see `paramserver.coordination.removal`).
 """
 
 from __future__ import annotations
@@ -34,10 +34,9 @@ from paramserver.base import (
     PeerId,
     Wakeup,
 )
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Probe, ProbeReply
+from paramserver.coordination import Coordinator, Member
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
 from paramserver.rpc import Channel, ConnectionPool
 

@@ -15,9 +15,8 @@ from paramserver.base import (
     PeerId,
     reachable_address,
 )
-from paramserver.cluster.coordination.members import Members
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config import ClusterConfig, parse_address, split_address
+from paramserver.coordination import MemberInfo, Members
 from paramserver.errors import (
     ConfigurationError,
     NodeExists,

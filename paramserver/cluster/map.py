@@ -24,7 +24,6 @@ from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import BACKUP_FANOUT, interleave, place
 from paramserver.cluster.map_entries import (
     Chain,
-    Member,
     NonNegativeInt64,
     QueuedRun,
     RunEntry,
@@ -46,6 +45,7 @@ from paramserver.config import (
     WorkerScope,
     parse_strict,
 )
+from paramserver.coordination import Member
 from paramserver.errors import InvalidDocument, VersionMismatch
 
 MAX_ENDED_RUNS = 32

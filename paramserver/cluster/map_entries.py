@@ -15,7 +15,7 @@ from pydantic import (
     model_serializer,
 )
 
-from paramserver.base import ChainOwner, PeerId
+from paramserver.base import ChainOwner
 from paramserver.cluster.messages import CleanShutdown, LayoutRef, RandomId
 from paramserver.config import (
     FOLDER_PATTERN,
@@ -27,6 +27,7 @@ from paramserver.config import (
     TableSpec,
     TaskKind,
 )
+from paramserver.coordination import Member
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
@@ -35,24 +36,6 @@ STARVED = "a worker: all are busy with other runs"
 """The text that completes "waiting for" in the status of a run that is left without workers."""
 PAUSED = "a driver: its own is gone"
 """The text that completes "waiting for" in the status of a run whose driver is gone."""
-
-
-class Member(FrozenModel):
-    """A peer in the cluster map: one incarnation at one address (``host:port``)."""
-
-    name: str
-    incarnation: NonNegativeInt64
-    address: str
-
-    @property
-    def id(self) -> PeerId:
-        """The peer's name and incarnation."""
-        return PeerId(self.name, self.incarnation)
-
-    @property
-    def host(self) -> str:
-        """The host part of the peer's address."""
-        return self.address.rpartition(":")[0]
 
 
 class Chain(NamedTuple):

@@ -24,8 +24,8 @@ from paramserver.base import (
 from paramserver.cluster.history import is_foreign
 from paramserver.cluster.layouts import digest_of
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.messages import GetLayout, GetMap
+from paramserver.coordination import Member
 from paramserver.errors import (
     BadMessage,
     ClientClosed,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from paramserver.cluster.coordination.documents import Document
 from paramserver.config import RunSpec, parse_run_spec
+from paramserver.coordination import Document
 from paramserver.errors import InvalidDocument
 
 

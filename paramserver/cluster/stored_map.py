@@ -9,11 +9,10 @@ overwriting would lose its tables.
 from __future__ import annotations
 
 from paramserver.base import PeerId
-from paramserver.cluster.coordination.documents import Document
-from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.history import needs_merge, refusal
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_view import MapView
+from paramserver.coordination import Document, Records
 from paramserver.errors import InvalidDocument
 
 

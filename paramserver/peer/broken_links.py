@@ -14,15 +14,9 @@ from dataclasses import replace
 from itertools import compress
 
 from paramserver.base import MAP_REPLY_TIMEOUT, POLL_INTERVAL, PeerId
-from paramserver.cluster import (
-    MAX_UNREACHABLE,
-    ClusterMap,
-    Coordinator,
-    MapView,
-    MemberInfo,
-    parse_map,
-)
+from paramserver.cluster import ClusterMap, MapView, parse_map
 from paramserver.cluster.messages import GetMap
+from paramserver.coordination import MAX_UNREACHABLE, Coordinator, MemberInfo
 from paramserver.errors import ParamserverError, StoreError
 from paramserver.rpc import ConnectionPool, DialMonitor
 

@@ -40,8 +40,9 @@ from paramserver.base import (
     in_background,
     pluralize,
 )
-from paramserver.cluster import Chain, Coordinator, MapView, MemberInfo, RunEntry
+from paramserver.cluster import Chain, MapView, RunEntry
 from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
+from paramserver.coordination import Coordinator, MemberInfo
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.map_exchange import MapExchange
 from paramserver.rpc import ConnectionPool, Request, Response, handles

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from paramserver.base import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL, PeerId
-from paramserver.cluster import ClusterMap, Coordinator, MapView, parse_map
+from paramserver.cluster import ClusterMap, MapView, parse_map
 from paramserver.cluster.messages import GetMap, OfferMap, Probe
+from paramserver.coordination import Coordinator
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, Done, Request, Response, handles
 

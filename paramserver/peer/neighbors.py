@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 
 from paramserver.base import PeerId
-from paramserver.cluster import Coordinator
 from paramserver.config import ClusterConfig, is_loopback, join_address
+from paramserver.coordination import Coordinator
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool
 

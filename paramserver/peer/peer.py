@@ -33,17 +33,13 @@ from paramserver.checkpoint import (
 from paramserver.cluster import (
     WILDCARDS,
     ClusterMap,
-    CoordinationStore,
-    Coordinator,
     LinkMonitor,
     LocalMap,
     MapView,
-    MemberInfo,
     StoredMap,
     advertised_host,
     find_default_storage,
     initial_map,
-    open_store,
     register,
     removed_members,
     verify_membership,
@@ -58,6 +54,7 @@ from paramserver.config import (
     join_address,
     read_status_tokens,
 )
+from paramserver.coordination import CoordinationStore, Coordinator, MemberInfo, open_store
 from paramserver.errors import (
     ConfigurationError,
     NotReady,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import paramserver.cluster
 from paramserver.base import LONG_POLL_FRACTION, PeerId
-from paramserver.cluster import RESTORE_PENDING, Coordinator, MapView, join_spec
+from paramserver.cluster import RESTORE_PENDING, MapView, join_spec
 from paramserver.cluster.messages import (
     AwaitRestore,
     CreateTable,
@@ -21,6 +21,7 @@ from paramserver.cluster.messages import (
     SetSpareHosts,
     TablesChanged,
 )
+from paramserver.coordination import Coordinator
 from paramserver.errors import NotReady, Unsupported
 from paramserver.monitor import RequestMeter
 from paramserver.peer.authorization import authorize

@@ -29,10 +29,7 @@ if TYPE_CHECKING:
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.local_steps import most_steps
     from paramserver.scheduler.dispatch.outliers import (
-        MAX_UNEXPLAINED,
         OUTLIER_FACTOR,
-        NormLimit,
-        is_unexplained,
         norms_agree,
         outvoted,
         results_agree,

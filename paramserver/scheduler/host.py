@@ -16,7 +16,6 @@ from paramserver.cluster import (
     ClusterMap,
     LinkMonitor,
     MapView,
-    Member,
     Position,
     RunEntry,
     position_in,
@@ -24,6 +23,7 @@ from paramserver.cluster import (
     removed_members,
 )
 from paramserver.config import RunSpec, parse_strict
+from paramserver.coordination import Member
 from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
 from paramserver.rpc import ConnectionPool, Handler, HandlerResult, Request
 from paramserver.scheduler.machine.report import RunSummary

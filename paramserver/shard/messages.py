@@ -292,7 +292,7 @@ class Push(RequestMessage[PushReply]):
             divides as `paramserver.shard.dense.deltas` describes. The table must have no rows.
         workers: For a run's worker, the number of workers in the run; 1 for a client's stream, and
             else 0. The gradients of several get no momentum; see
-            `paramserver.training.worker.stale_rate`.
+            `paramserver.worker.stale_rate`.
         length: For a delta, how many pushes of each other worker it may miss without being stale.
         return_weights: True if the reply should carry the new weights, which saves a pull.
         shadows: See `Pull`.

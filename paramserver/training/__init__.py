@@ -1,12 +1,13 @@
 """Trains a model on a cluster, without knowing the model or the format of its data.
 
-A run has one driver and any number of workers. This package implements both. It does not decide which
-worker computes what (`paramserver.scheduler`), apply updates (`paramserver.shard`), define the files of
-checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
+A run has one driver and any number of workers. This package has the driver, and what it shares with
+`paramserver.worker`. It does not decide which worker computes what (`paramserver.scheduler`), apply
+updates (`paramserver.shard`), define the files of checkpoints (`paramserver.checkpoint`) or contain any
+model (`nodes`).
 
 - `task` defines the protocols that a kind of model implements. Start reading there.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
-- `worker` pulls weights, trains, and pushes a delta or a gradient, in each consistency model.
+- `rows` fetches the rows of sparse tables that a computation reads.
 - `traffic` fits the transfers of a worker, also those of a script's worker, to the slowest link.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from paramserver.training.blobs.client import BlobClient
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router, wait_for_primaries
     from paramserver.training.copies.keeper import CopyCheckpoint, DriverSite
@@ -49,28 +51,32 @@ if TYPE_CHECKING:
     )
     from paramserver.training.result import Result
     from paramserver.training.result_file import RESULT_FILE
+    from paramserver.training.rows import RowCall, RowFetcher, StepPassed
     from paramserver.training.task import (
         FULL_BATCH,
         MAX_PROBED_PARAMETERS,
+        Backend,
         BlobFetcher,
+        CheckedCompute,
         Compute,
+        DeviceCompute,
         LocalCompute,
         LocalSteps,
         MemberTask,
         MicrobatchInfo,
         OptimizerStep,
+        OverlapCompute,
         ReportActivity,
         RowGradient,
         RowReader,
         RunSolver,
         SolverOutcome,
+        SparseCompute,
         StepResult,
+        SummingCompute,
         Task,
         Transfers,
     )
     from paramserver.training.traffic import ChunkLimits, CompressionSwitch, bytes_in_flight
-    from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
-    from paramserver.training.worker.role import WorkerRole
-    from paramserver.training.worker.speed import SpeedMeter
 else:
     __getattr__ = lazy_exports(__name__)

@@ -13,7 +13,7 @@ Data travels as blobs, immutable files named by content hash: `Task.blobs` offer
 worker downloads those that it needs with a `BlobFetcher`.
 
 The built-in OpenCL models are `nodes.builtin.driver.task.RecipeTask`,
-`nodes.builtin.worker.backend.RecipeBackend` and `nodes.builtin.worker.compute.ModelCompute`.
+`nodes.builtin.learning.backend.RecipeBackend` and `nodes.builtin.learning.compute.ModelCompute`.
 """
 
 from __future__ import annotations

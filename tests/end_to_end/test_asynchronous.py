@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.training.task import Compute, LocalSteps, StepResult
-from paramserver.training.worker.watch import TEST_STEP
+from paramserver.worker.watch import TEST_STEP
 from tests.harness.cluster import recipe_of, train
 from tests.harness.computes import Wrapped
 

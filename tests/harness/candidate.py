@@ -12,11 +12,11 @@ import sys
 import time
 from typing import Any, TextIO
 
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.documents import ABSENT
-from paramserver.cluster.coordination.store.ensemble import open_zookeeper
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.documents import ABSENT
+from paramserver.coordination.member_info import MemberInfo
+from paramserver.coordination.store.ensemble import open_zookeeper
 from paramserver.errors import BadVersion, Fenced, OutcomeUnknown, StoreError
 
 WRITE_INTERVAL = 0.02

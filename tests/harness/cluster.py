@@ -14,10 +14,10 @@ import numpy as np
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning.compute import ModelCompute
+from nodes.builtin.learning.options import GradientClip
 from nodes.builtin.models.file import MODEL_FILE, read_model
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.options import GradientClip
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
@@ -30,7 +30,7 @@ from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, MicrobatchInfo
-from paramserver.training.worker.role import WorkerRole
+from paramserver.worker.role import WorkerRole
 from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from tests.harness.computes import worker_role

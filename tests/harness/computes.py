@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from nodes.builtin.worker.backend import RecipeBackend
+from nodes.builtin.learning.backend import RecipeBackend
 from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.spec.run import TableRunSpec
@@ -23,8 +23,8 @@ from paramserver.training.task import (
     ReportActivity,
     StepResult,
 )
-from paramserver.training.worker.role import WorkerRole
-from paramserver.training.worker.watch import TEST_STEP
+from paramserver.worker.role import WorkerRole
+from paramserver.worker.watch import TEST_STEP
 
 
 def worker_role(

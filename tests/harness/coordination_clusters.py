@@ -10,19 +10,19 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from paramserver.base.clock import Clock
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.records import Records
-from paramserver.cluster.coordination.store.embedded import TreeHost
-from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
-from paramserver.cluster.coordination.store.interface import Delete, Dial, StoreLink
-from paramserver.cluster.coordination.store.messages import (
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.member_info import MemberInfo
+from paramserver.coordination.records import Records
+from paramserver.coordination.store.embedded import TreeHost
+from paramserver.coordination.store.ensemble import EnsembleDialer, parse_address
+from paramserver.coordination.store.interface import Delete, Dial, StoreLink
+from paramserver.coordination.store.messages import (
     Caller,
     CloseSession,
     OpenSession,
     Transact,
 )
-from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.coordination.store.session import CoordinationStore
 from paramserver.errors import ConnectionLost, DeadlineExceeded, Unreachable
 from tests.harness.faults.proxy import FaultProxy
 from tests.harness.virtual_time import VirtualLoop
@@ -314,7 +314,7 @@ def run_embedded(scenario: Scenario) -> None:
 
 def run_remote(scenario: Scenario) -> None:
     """Run a scenario on the remote backend, with one socket per peer, in virtual time."""
-    from paramserver.cluster.coordination.store.remote import dial
+    from paramserver.coordination.store.remote import dial
     from paramserver.rpc.tcp.network import TcpNetwork
     from paramserver.rpc.tcp.server import Server
     from paramserver.rpc.wire.handshake import Identity

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.cluster.messages import GetMap, GetMapReply
+from paramserver.coordination.member_info import Member
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp.network import TcpNetwork

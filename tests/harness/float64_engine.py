@@ -1,7 +1,7 @@
 """A float64 learner, used as the reference for float32 results."""
 
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model
-from nodes.builtin.worker.learner import Learner
 from paramserver_kernels.reference.float64 import Float64Engine
 
 

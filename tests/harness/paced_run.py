@@ -33,9 +33,9 @@ from paramserver.scheduler.messages import (
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp.trainer import BspTrainer
-from paramserver.training.worker.compute_thread import Measured
-from paramserver.training.worker.reporter import Reporter
+from paramserver.worker.bsp.trainer import BspTrainer
+from paramserver.worker.compute_thread import Measured
+from paramserver.worker.reporter import Reporter
 from tests.harness.virtual_time import VirtualLoop, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from paramserver.cluster import Member, MemberInfo
+from paramserver.coordination.member_info import Member, MemberInfo
 
 
 def registration(member: Member, roles: tuple[str, ...], **fields: Any) -> MemberInfo:

@@ -29,7 +29,7 @@ from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
 from paramserver.training.result import Result
 from paramserver.training.task import Backend, RowGradient, RowReader, StepResult, Task
-from paramserver.training.worker.role import WorkerRole
+from paramserver.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET
 

@@ -26,10 +26,10 @@ MARKED_PATHS = {
         "tests/transport",
         "tests/unit/nodes/builtin/inference/test_trained.py",
         "tests/unit/nodes/builtin/models",
-        "tests/unit/nodes/builtin/worker",
+        "tests/unit/nodes/builtin/learning",
         "tests/unit/paramserver/base/test_serial_executor.py",
         "tests/unit/paramserver/client",
-        "tests/unit/paramserver/cluster/coordination",
+        "tests/unit/paramserver/coordination",
     ),
     "integration": (
         "scripts/benchmarks/tests",

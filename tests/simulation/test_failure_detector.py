@@ -19,10 +19,10 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import PROBE_INTERVAL, STORE_POLL_INTERVAL, SUSPECT_AFTER_REFUSED
-from paramserver.cluster.coordination import watching
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader.service import Leader
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination import watching
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
@@ -88,9 +88,7 @@ class Cluster:
 
     @property
     def removals(self) -> int:
-        return sum(
-            one.name == "paramserver.cluster.coordination.removal" for one in self.log.records
-        )
+        return sum(one.name == "paramserver.coordination.removal" for one in self.log.records)
 
     def freeze(self, *peers: Peer) -> None:
         for peer in peers:

@@ -27,7 +27,7 @@ from paramserver.peer.peer import Peer
 from paramserver.shard import replies
 from paramserver.shard.messages import PushSums
 from paramserver.shard.pinning import pin_snapshot
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 from tests.harness.cluster import tree_sum
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.durability import MemoryDirectory

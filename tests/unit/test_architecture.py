@@ -33,7 +33,7 @@ SANS_IO = (
     "paramserver.cluster.chain",
     "paramserver.cluster.map",
     "paramserver.cluster.map_entries",
-    "paramserver.cluster.member_info",
+    "paramserver.coordination.member_info",
     "paramserver.cluster.leader.admission",
     "paramserver.cluster.leader.allocation",
     "paramserver.cluster.leader.decisions",
@@ -63,7 +63,7 @@ SANS_IO = (
     "paramserver.shard.table",
     "paramserver.scheduler.machine",
     "paramserver.scheduler.replicated.replicated_run",
-    "paramserver.training.worker.bsp.machine",
+    "paramserver.worker.bsp.machine",
     "paramserver.checkpoint.manifest",
     "paramserver.remote.daemon.lifecycle",
     "paramserver.remote.daemon.takeover",
@@ -104,7 +104,7 @@ import sys
 import nodes.cli.run, nodes.frameworks.driver.session
 assert "paramserver.peer.peer" not in sys.modules, "the driver would start its peers late"
 import nodes.cli.worker, nodes.frameworks.check.group, nodes.frameworks.loop
-import nodes.frameworks.worker.parent, nodes.frameworks.worker.process
+import nodes.frameworks.runtime.parent, nodes.frameworks.runtime.process
 print(*sys.modules)
 """
 UNNEEDED_BY_SCRIPTS = {

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.frameworks.worker.process import describe_end
+from nodes.frameworks.runtime.process import describe_end
 from paramserver.base import INSTALL_ROOT
 from paramserver.errors import (
     Diverged,
@@ -30,7 +30,7 @@ from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import RunStatus
 from paramserver.training import Result
-from paramserver.training.worker.reporter import PendingReport
+from paramserver.worker.reporter import PendingReport
 from paramserver_kernels.errors import DeviceOutOfMemory
 from tests.harness.runs import A, apply_event, report, spec
 
@@ -42,7 +42,7 @@ FOREIGN_TEXT = {
     "kernels/paramserver_kernels/device/device.py": "pyopencl",
     "nodes/frameworks/memory.py": "PyTorch and JAX",
     "nodes/frameworks/project/copy.py": "the user's script",
-    "nodes/frameworks/worker/torchrun.py": "Python",
+    "nodes/frameworks/runtime/torchrun.py": "Python",
     "paramserver/launch/managers/kubernetes/statuses.py": "Kubernetes",
     "paramserver/launch/managers/ray/launcher.py": "Ray",
     "paramserver/launch/managers/spark/launcher.py": "Spark",

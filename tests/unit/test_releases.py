@@ -46,11 +46,11 @@ from paramserver.checkpoint.storage.directory import MARKER, Directory, marker
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.checkpoint.tables.catalog import roll_back, table_log
 from paramserver.checkpoint.tables.holders import list_holders
-from paramserver.cluster.coordination.documents import Documents
-from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import TableRunSpec, read_credential
 from paramserver.config.spec.rates import CosineDecay
+from paramserver.coordination.documents import Documents
+from paramserver.coordination.node_data import NodeReader
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
 from paramserver.migrations.runs import migrate_manifest
 from paramserver.remote.detached.stored import Claim, StoredRun, open_runs

@@ -18,7 +18,7 @@ For example, a step with dropout is recorded for minibatches of 64 examples:
 - The optimizer's learning rate is a scalar that a schedule may change from 0.1 to 0.05. Optimizer steps
   therefore raise KernelError inside a recording, and so do copies and waits.
 - The number of examples is part of the grids and scalars, so a last minibatch of 40 examples needs its
-  own recording. `nodes.builtin.worker.learner` keeps one recording for each such case.
+  own recording. `nodes.builtin.learning.learner` keeps one recording for each such case.
 """
 
 import math

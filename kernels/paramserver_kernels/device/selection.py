@@ -31,7 +31,7 @@ def select_device(
 
     Among GPUs, discrete ones are preferred. CPU devices are ranked by SIMD width, then PoCL over
     other platforms, then driver version. A probe knows no model, so before a GPU trains one, it must
-    also pass the smoke test of `nodes.builtin.worker.smoke_test`.
+    also pass the smoke test of `nodes.builtin.learning.smoke_test`.
 
     Args:
         select: "auto" prefers a GPU, then a CPU device, then any other, and falls back to NumPy only

@@ -16,7 +16,7 @@ from nodes.builtin.driver.sanity_checks import find_dense_only_keys
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
-from nodes.builtin.worker.backend import RecipeBackend
+from nodes.builtin.learning.backend import RecipeBackend
 from nodes.run import Peers, driver_config, flatten
 from paramserver.base import new_identity, record_echo, suppress_echo
 from paramserver.errors import ConfigurationError
@@ -24,7 +24,8 @@ from paramserver.files import private_cache
 from paramserver.launch import LOOPBACK
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
-from paramserver.training import Driver, EventStream, Plan, WorkerRole
+from paramserver.training import Driver, EventStream, Plan
+from paramserver.worker import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 
 

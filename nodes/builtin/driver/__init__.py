@@ -1,7 +1,7 @@
 """The driver's side of training a recipe, for the commands and for the Python API.
 
-Gradients are computed in `nodes.builtin.worker`. Starting or joining a cluster is the same for scripts,
-and is done in `nodes.run.driver`. Start reading at `session`, and then read `task`.
+Gradients are computed in `nodes.builtin.learning`. Starting or joining a cluster is the same for
+scripts, and is done in `nodes.run.driver`. Start reading at `session`, and then read `task`.
 
     session        loads the data, plans the run, and drives it
     task           translates a recipe into the run specification that the cluster executes

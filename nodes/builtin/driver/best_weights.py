@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning.compute import ModelCompute
+from nodes.builtin.learning.sparse_compute import SparseModelCompute
 from nodes.builtin.models.file import MODEL_FILE, map_rows, open_model
-from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, Span, echo
 from paramserver.checkpoint import BEST_FILE, MappedRows, add_rows, dense_part
 from paramserver.config import Ids

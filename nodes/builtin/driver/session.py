@@ -25,12 +25,12 @@ from nodes.builtin.driver.sanity_checks import (
     suggest_learning_rate,
 )
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning.smoke_test import choose_device
 from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.models.warm_start import warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
-from nodes.builtin.worker.smoke_test import choose_device
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,

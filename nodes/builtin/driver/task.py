@@ -16,10 +16,10 @@ from nodes.builtin.driver.sanity_checks import sample_loss, untrained_loss
 from nodes.builtin.inference.baseline import find_warnings
 from nodes.builtin.inference.metric_state import MetricState, deserialize_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
+from nodes.builtin.learning.class_weights import resolve_class_weights
 from nodes.builtin.models.file import DATA_KEY, read_model, write_model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.errors import DataError, ModelError
 from nodes.run import resume_options
 from paramserver.base import Floats

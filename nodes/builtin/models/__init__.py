@@ -2,7 +2,7 @@
 
 This package turns a recipe's `model` section into a graph of layers, and enqueues the graph's forward
 and backward passes on an engine. The arithmetic is in `paramserver_kernels`, training steps are in
-`nodes.builtin.worker`, and prediction from raw data is in `nodes.builtin.inference`.
+`nodes.builtin.learning`, and prediction from raw data is in `nodes.builtin.inference`.
 
 - `model` has `Model`, which holds the graph and the layout of the weights. Start reading there.
 - `config` and `layer_config` define the recipe's keys, and `api` has their Python equivalents.

@@ -32,8 +32,9 @@ from paramserver.cli import (
     print_result,
 )
 from paramserver.client import Operator
-from paramserver.cluster import Records, read_map
+from paramserver.cluster import read_map
 from paramserver.config import MAX_RATE
+from paramserver.coordination import Records
 from paramserver.errors import InvalidDocument, ParamserverError, UserError
 from paramserver.remote import ClusterRuns, RunState
 

@@ -37,8 +37,8 @@ from paramserver.cli import (
     run_operator,
 )
 from paramserver.client import Operator
-from paramserver.cluster import is_name
 from paramserver.config import RunSpec
+from paramserver.coordination import is_name
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import find_local_run
 from paramserver.remote import (

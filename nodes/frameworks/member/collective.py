@@ -45,8 +45,8 @@ from nodes.frameworks.member.layout import (
 from nodes.frameworks.member.session import SchedulerSession
 from nodes.frameworks.member.totals import TotalWindow, bytes_of
 from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, pluralize
-from paramserver.cluster import Member
 from paramserver.config import ScriptRunSpec
+from paramserver.coordination import Member
 from paramserver.errors import UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
 from paramserver.scheduler.messages import CheckIn, MemberPlan, RoleNote
@@ -78,7 +78,8 @@ from paramserver.shard.reducer.messages import (
     frame,
     unframe,
 )
-from paramserver.training import TRANSIENT_ERRORS, ChunkLimits, bytes_in_flight
+from paramserver.training import ChunkLimits, bytes_in_flight
+from paramserver.worker import TRANSIENT_ERRORS
 from paramserver_kernels.codec import Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
 

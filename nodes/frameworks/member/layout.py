@@ -14,8 +14,8 @@ from itertools import accumulate, groupby, pairwise, product
 from typing import NamedTuple
 
 from paramserver.base import Span
-from paramserver.cluster import Member
 from paramserver.config import MIN_SPREAD_BYTES, subtrees
+from paramserver.coordination import Member
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType, GroupSubtree
 

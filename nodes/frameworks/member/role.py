@@ -23,7 +23,8 @@ from paramserver.base import (
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import RunEnded, TryAgain
-from paramserver.training import PeerContext, Reporter, wait_for_primaries
+from paramserver.training import PeerContext, wait_for_primaries
+from paramserver.worker import Reporter
 
 log = logging.getLogger(__name__)
 

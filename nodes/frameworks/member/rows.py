@@ -21,7 +21,8 @@ from paramserver.client import PartialSum, RowCursor, StepPush, TableClient
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import TryAgain
 from paramserver.shard.messages import SliceVersion
-from paramserver.training import TRANSIENT_ERRORS, run_router
+from paramserver.training import run_router
+from paramserver.worker import TRANSIENT_ERRORS
 
 
 class MemberRows:

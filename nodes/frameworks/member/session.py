@@ -42,14 +42,8 @@ from paramserver.scheduler.messages import (
     ScriptRecord,
     Speed,
 )
-from paramserver.training import (
-    MAX_ERROR_CHARS,
-    TRANSIENT_ERRORS,
-    CompressionSwitch,
-    PeerContext,
-    Reporter,
-    SpeedMeter,
-)
+from paramserver.training import CompressionSwitch, PeerContext
+from paramserver.worker import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter, SpeedMeter
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,8 @@ from paramserver.checkpoint.messages import (
 )
 from paramserver.checkpoint.slices.relay import follow_transfer
 from paramserver.client import find_table
-from paramserver.cluster import ClusterMap, Member
+from paramserver.cluster import ClusterMap
+from paramserver.coordination import Member
 from paramserver.errors import BadMessage, Moved, ParamserverError, UnknownTable
 from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.shard.messages import SliceRef

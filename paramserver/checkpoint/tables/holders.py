@@ -26,7 +26,8 @@ from paramserver.base import HOLDER_RENEWAL_FRACTION, POLL_INTERVAL, PeerId, Sto
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.cluster import ClusterMap, MapView, Member
+from paramserver.cluster import ClusterMap, MapView
+from paramserver.coordination import Member
 from paramserver.errors import ParamserverError
 
 log = logging.getLogger(__name__)

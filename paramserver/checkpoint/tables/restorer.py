@@ -28,11 +28,8 @@ from paramserver.checkpoint.messages import (
 )
 from paramserver.cluster import (
     MAX_POLL_GAP,
-    Coordinator,
     Leader,
     MapView,
-    Member,
-    MemberInfo,
     absent_chains,
     is_gone,
     parse_map,
@@ -45,6 +42,7 @@ from paramserver.cluster import (
 )
 from paramserver.cluster.messages import Problem, StoredTable
 from paramserver.config import ClusterConfig
+from paramserver.coordination import Coordinator, Member, MemberInfo
 from paramserver.errors import NotReady, ParamserverError, StorageFailed, WrongCluster
 from paramserver.rpc import ConnectionPool, Done, Request, Response, collect_handlers, handles
 

@@ -1,7 +1,7 @@
 """The leader: the one elected peer that changes the cluster map, and starts and ends runs.
 
 Only `service` and `roll_call` do I/O. The other modules decide from a `LeaderView` what the next map
-should be. The election is in `paramserver.cluster.coordination`, and failure detection is in
+should be. The election is in `paramserver.coordination`, and failure detection is in
 `paramserver.cluster.failure_detector`.
 
     service           reads the cluster's state and writes the decisions; start reading here

@@ -17,8 +17,9 @@ from paramserver.base import ChainOwner, describe_shortfall
 from paramserver.cluster.leader.allocation import Demand, allocate
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, QueuedRun, RunEntry
+from paramserver.cluster.map_entries import QueuedRun, RunEntry
 from paramserver.config import ITEMSIZE, RunSpec, TableRunSpec, TableSpec, shadow_bytes
+from paramserver.coordination import Member
 from paramserver_kernels.optimizer import state_count
 
 MAX_ACTIVE_RUNS = 32

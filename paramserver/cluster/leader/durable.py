@@ -10,9 +10,10 @@ from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import place_table
 from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, TableStorage
+from paramserver.cluster.map_entries import TableStorage
 from paramserver.cluster.messages import StoredTable
 from paramserver.config import parse_table_spec
+from paramserver.coordination import Member
 from paramserver.errors import NotReady, WrongCluster
 
 RESTORE_PENDING = (

@@ -20,7 +20,8 @@ from paramserver.cluster.leader.view import (
     shards_for,
 )
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Chain, Member
+from paramserver.cluster.map_entries import Chain
+from paramserver.coordination import Member
 
 
 def repair_chains(view: LeaderView) -> ClusterMap:

@@ -16,8 +16,9 @@ from paramserver.cluster.leader.admission import BSP_VERSIONS, avoided_shards
 from paramserver.cluster.leader.balance import merge, next_move
 from paramserver.cluster.leader.view import LeaderView, available_shards, shards_for
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Chain, Member
+from paramserver.cluster.map_entries import Chain
 from paramserver.config import ITEMSIZE, TableSpec
+from paramserver.coordination import Member
 from paramserver_kernels.optimizer import state_count
 
 MAX_MOVE_BYTES = 24 * 1024 * 1024

@@ -21,8 +21,7 @@ from dataclasses import replace
 
 from paramserver.base import PeerId
 from paramserver.cluster.leader.view import LeaderView
-from paramserver.cluster.map_entries import Member
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.coordination import Member, MemberInfo
 
 
 def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:

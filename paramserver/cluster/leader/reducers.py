@@ -10,7 +10,7 @@ from __future__ import annotations
 from paramserver.cluster.leader.admission import in_preferred_group
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_unavailable
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
+from paramserver.coordination import Member
 
 
 def place_reducers(view: LeaderView) -> ClusterMap:

@@ -29,11 +29,6 @@ from paramserver.base import (
     Wakeup,
     gather_or_cancel,
 )
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.documents import ABSENT
-from paramserver.cluster.coordination.election import Term
-from paramserver.cluster.coordination.layout import is_name
-from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.history import (
     initial_map,
@@ -61,7 +56,6 @@ from paramserver.cluster.leader.view import LeaderView, is_registered
 from paramserver.cluster.map import ClusterMap, parse_map, read_map
 from paramserver.cluster.map_entries import RunEntry
 from paramserver.cluster.map_view import MapView, fetch_layout
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import (
     CreateTable,
     GetMap,
@@ -73,6 +67,7 @@ from paramserver.cluster.messages import (
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec
+from paramserver.coordination import ABSENT, MAX_ZNODE_BYTES, Coordinator, MemberInfo, Term, is_name
 from paramserver.errors import (
     BadVersion,
     Fenced,

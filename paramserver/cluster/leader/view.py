@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, RunEntry
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.cluster.map_entries import RunEntry
 from paramserver.config import RunSpec
+from paramserver.coordination import Member, MemberInfo
 
 
 @dataclass(frozen=True, slots=True)

@@ -326,14 +326,6 @@ class TableRunSpec(RunSpec):
         """The run's main optimizer: the workers' local optimizer if any, or else the shards'."""
         return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
-    def shard_rate(self, fixed_rate: float | None) -> float | None:
-        """Return the learning rate that a push tells the shards to use, or None for their own schedule.
-
-        ``fixed_rate`` is the rate that an operator has set, if any. If the workers have a local
-        optimizer, they have already applied that rate, so the result is None.
-        """
-        return fixed_rate if self.local_optimizer is None else None
-
     @property
     def pretraining_epochs(self) -> int:
         """The number of epochs before the whole model is trained."""

@@ -14,9 +14,10 @@ from paramserver.base import (
     new_identity,
     pluralize,
 )
-from paramserver.cluster import MemberInfo, advertised_host, connect_observer
+from paramserver.cluster import advertised_host
 from paramserver.cluster.messages import GetHealth
 from paramserver.config import ClusterConfig, ClusterSecret, Keyring, is_loopback, split_address
+from paramserver.coordination import MemberInfo, connect_observer
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.messages import BytesRequest, DialBack, DialBackReply

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 
 from paramserver.base import DIAL_BACK_TIMEOUT, pluralize
-from paramserver.cluster import MemberInfo
 from paramserver.config import (
     ClusterSecret,
     Keyring,
@@ -14,6 +13,7 @@ from paramserver.config import (
     describe_secrets,
     fingerprint,
 )
+from paramserver.coordination import MemberInfo
 from paramserver.errors import ParamserverError
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.messages import GetFingerprints, GetFingerprintsReply

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 from paramserver.base import REJOIN_GRACE, Clock, PeerId, pluralize
-from paramserver.cluster import Coordinator, MemberInfo
+from paramserver.coordination import Coordinator, MemberInfo
 
 DEBOUNCE = 1.5
 """Seconds that a condition must last to be logged, so that a quick reconnect logs nothing."""

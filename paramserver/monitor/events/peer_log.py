@@ -11,7 +11,7 @@ from functools import partial
 from typing import cast
 
 from paramserver.base import POLL_INTERVAL, Clock, pluralize
-from paramserver.cluster import Coordinator
+from paramserver.coordination import Coordinator
 from paramserver.monitor.events.membership import DEBOUNCE
 from paramserver.monitor.events.progress import EventLines
 from paramserver.monitor.status.snapshot import StatusSource

@@ -17,7 +17,7 @@ from paramserver.base import (
     join_first,
     pluralize,
 )
-from paramserver.cluster import Chain, ClusterMap, LeaderView, Member, is_registered
+from paramserver.cluster import Chain, ClusterMap, LeaderView, is_registered
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
     LinkUsage,
@@ -27,6 +27,7 @@ from paramserver.cluster.messages import (
     RunCheckpoint,
     ShardRows,
 )
+from paramserver.coordination import Member
 from paramserver.scheduler import RunDocument
 
 HARMLESS = ("replicas_differ", "lone_host")

@@ -25,7 +25,7 @@ from paramserver.base import (
     Clock,
     PeerId,
 )
-from paramserver.cluster import Coordinator, MapView, MemberInfo
+from paramserver.cluster import MapView
 from paramserver.cluster.messages import (
     GetHealthReply,
     LinkUsage,
@@ -37,6 +37,7 @@ from paramserver.cluster.messages import (
     ShardRows,
 )
 from paramserver.config import parse_strict
+from paramserver.coordination import Coordinator, MemberInfo
 from paramserver.errors import InvalidDocument, ParamserverError
 from paramserver.monitor.health.assessment import (
     Evidence,

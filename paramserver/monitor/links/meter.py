@@ -20,9 +20,10 @@ from dataclasses import dataclass
 from itertools import cycle, islice
 
 from paramserver.base import PROBE_TIMEOUT, Clock
-from paramserver.cluster import Coordinator, MapView, MemberInfo
+from paramserver.cluster import MapView
 from paramserver.cluster.messages import LinkUsage
 from paramserver.config import is_loopback
+from paramserver.coordination import Coordinator, MemberInfo
 from paramserver.errors import ParamserverError
 from paramserver.monitor.links.measurement import (
     ENOUGH_SECONDS,

@@ -13,8 +13,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import TypedDict
 
-from paramserver.cluster import ClusterMap, Member, MemberInfo
+from paramserver.cluster import ClusterMap
 from paramserver.cluster.messages import CoordinatorDocument, GetHealthReply, Problem, ShardRows
+from paramserver.coordination import Member, MemberInfo
 from paramserver.monitor.events.membership import ClusterEvent
 from paramserver.monitor.health.assessment import degrading, merge_problems, worker_problems
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
-from paramserver.cluster import Coordinator, RunEntry
+from paramserver.cluster import RunEntry
 from paramserver.cluster.messages import CoordinatorDocument, GetHealth
+from paramserver.coordination import Coordinator
 from paramserver.monitor.events.membership import MembershipLog
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.monitor import HealthMonitor

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from itertools import starmap
 
 from paramserver.base import PeerId
-from paramserver.cluster import ClusterMap, Member
+from paramserver.cluster import ClusterMap
+from paramserver.coordination import Member
 from paramserver.errors import ParamserverError
 from paramserver.monitor.status.messages import GetLocalStatus
 from paramserver.rpc import ConnectionPool, RequestMessage

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paramserver.base import format_age, format_bytes, format_columns, format_rate, pluralize
-from paramserver.cluster import MemberInfo
+from paramserver.coordination import MemberInfo
 from paramserver.monitor.events.progress import (
     format_epoch,
     format_metrics,

@@ -28,8 +28,8 @@ from paramserver.checkpoint import (
     newest_manifest,
     stage_range,
 )
-from paramserver.cluster import Coordinator, MemberInfo, connect_observer
 from paramserver.config import ClusterConfig, ClusterSecret
+from paramserver.coordination import Coordinator, MemberInfo, connect_observer
 from paramserver.errors import (
     AuthenticationFailed,
     BlobUnavailable,

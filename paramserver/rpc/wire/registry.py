@@ -90,7 +90,8 @@ TRANSPORT_KINDS = range(1, 64)
 
 KIND_RANGES = {
     "paramserver.rpc": TRANSPORT_KINDS,
-    "paramserver.cluster": range(1000, 2000),
+    "paramserver.cluster": range(1000, 1500),
+    "paramserver.coordination": range(1500, 2000),
     "paramserver.shard": range(2000, 3000),
     "paramserver.scheduler": range(3000, 4000),
     "paramserver.checkpoint": range(4000, 5000),

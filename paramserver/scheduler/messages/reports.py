@@ -25,7 +25,7 @@ def describe_norm(norm: float) -> str:
 
 
 class KnownAnswer(NamedTuple):
-    """A device's answer to the known-answer test; see `paramserver.training.worker.watch`.
+    """A device's answer to the known-answer test; see `paramserver.worker.watch`.
 
     Attributes:
         gradient: The norm of the mean gradient, at most `MAX_NORM`.

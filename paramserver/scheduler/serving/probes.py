@@ -15,8 +15,8 @@ from collections.abc import Collection
 from itertools import compress
 
 from paramserver.base import PROBE_TIMEOUT, Clock, PeerId
-from paramserver.cluster import Member
 from paramserver.cluster.messages import Probe
+from paramserver.coordination import Member
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool
 

@@ -21,7 +21,8 @@ from paramserver.base import (
     PauseAwareClock,
     PeerId,
 )
-from paramserver.cluster import MapView, Member, has_exited
+from paramserver.cluster import MapView, has_exited
+from paramserver.coordination import Member
 from paramserver.errors import Evicted, NotReady, ParamserverError
 from paramserver.rpc import (
     ConnectionPool,

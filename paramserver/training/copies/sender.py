@@ -21,8 +21,8 @@ from paramserver.checkpoint import (
     encode_manifest,
     open_directory,
 )
-from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec, is_tunneled
+from paramserver.coordination import MemberInfo
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, RequestFailed, TryAgain
 from paramserver.files import FileClient, OnProgress, Pending, RangedTransfer, Route, RoutedRequest
 from paramserver.files.messages import BlobRange, split_blob

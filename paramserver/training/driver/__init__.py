@@ -1,7 +1,7 @@
 """The driver of a run, which submits the run, follows it, and writes its files.
 
 The driver does not assign work or take part in training steps. That is done by `paramserver.scheduler`
-and `paramserver.training.worker`.
+and `paramserver.worker`.
 
 - `base` drives one attempt of a run. Start reading there. `driver` extends it for runs whose weights
   are in a table, and `script_driver` for scripts.

@@ -9,8 +9,8 @@ from paramserver.base import (
     PROBE_TIMEOUT,
     describe_shortfall,
 )
-from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec
+from paramserver.coordination import MemberInfo
 from paramserver.errors import (
     ParamserverError,
     RequestFailed,

@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection
 
 from paramserver.base import PeerId
-from paramserver.cluster import Coordinator
+from paramserver.coordination import Coordinator
 
 CHECK_INTERVAL = 0.5
 MIN_PAUSE = 1.0

@@ -26,8 +26,9 @@ from pathlib import Path
 
 from paramserver.base import MAX_RETRY_DELAY
 from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.cluster import ClusterMap, Coordinator, Document, Records, read_map
+from paramserver.cluster import ClusterMap, read_map
 from paramserver.config import RunSpec, TableRunSpec, parse_run_spec
+from paramserver.coordination import Coordinator, Document, Records
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
 from paramserver.training.context import PeerContext, ask_scheduler

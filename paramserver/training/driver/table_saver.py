@@ -43,8 +43,8 @@ from paramserver.training.driver import best_model
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.saver import RunSaver, record_counts
 from paramserver.training.result import Result
+from paramserver.training.rows import RowCall, RowFetcher
 from paramserver.training.task import MAX_PROBED_PARAMETERS, RunSolver, SparseTask, Task
-from paramserver.training.worker.rows import RowCall, RowFetcher
 
 log = logging.getLogger(__name__)
 

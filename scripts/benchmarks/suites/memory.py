@@ -11,7 +11,7 @@ from paramserver.client.connect import Client
 from paramserver.client.results import PulledTable
 from paramserver.client.steps import PartialSum
 from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 from scripts.benchmarks.harness.machine import megabytes
 from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter

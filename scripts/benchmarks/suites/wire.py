@@ -18,7 +18,7 @@ from paramserver.client.table import TableClient
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import ConnectionLost
 from paramserver.rpc.tcp.tls.credentials import load_credentials
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import Children

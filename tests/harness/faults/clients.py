@@ -10,12 +10,12 @@ from typing import Any, Protocol
 from aiozk import ZKClient, protocol
 from aiozk.states import States
 
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.store.ensemble import open_zookeeper
-from paramserver.cluster.coordination.store.interface import ANY, Check, Create, SessionState
-from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.member_info import MemberInfo
+from paramserver.coordination.store.ensemble import open_zookeeper
+from paramserver.coordination.store.interface import ANY, Check, Create, SessionState
+from paramserver.coordination.store.session import CoordinationStore
 from paramserver.errors import Unavailable
 
 SESSION_TIMEOUT = 3.0

@@ -23,9 +23,9 @@ from paramserver.base.identity import PeerId
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
-from paramserver.cluster.coordination.store.tree import TICK
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
+from paramserver.coordination.store.tree import TICK
 from paramserver.errors import NotReady, RequestFailed
 from tests.harness.faults.exactly_once.cluster import SHARDS, ShardCluster, open_cluster
 from tests.harness.zookeeper.server import TICK as ZOOKEEPER_TICK

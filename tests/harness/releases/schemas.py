@@ -34,9 +34,9 @@ from nodes.run.detached.ssh import record as ssh_record
 from paramserver.checkpoint import manifest, saved_map
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.tables import holders
-from paramserver.cluster.coordination import node_data
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, ScriptRunSpec, TableRunSpec
+from paramserver.coordination import node_data
 from paramserver.remote.detached import stored
 from paramserver.training import Result, SolverOutcome
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections

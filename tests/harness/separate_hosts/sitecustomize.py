@@ -16,6 +16,6 @@ if "cluster.host=127.0.0.1" in sys.argv:
     from unittest import mock
 
     mock.patch("paramserver.rpc.tcp.same_host.abstract_address", return_value=None).start()
-    mock.patch("nodes.builtin.worker.learner.SEGMENT_SIZE", new=256).start()
+    mock.patch("nodes.builtin.learning.learner.SEGMENT_SIZE", new=256).start()
     number = int(sys.argv[sys.argv.index("--name") + 1].rpartition("-")[2])
     sys.argv[sys.argv.index("cluster.host=127.0.0.1")] = f"cluster.host=127.0.0.{number + 2}"

@@ -41,7 +41,7 @@ from paramserver.training.task import (
     RowReader,
     StepResult,
 )
-from paramserver.training.worker.overlap import Overlap
+from paramserver.worker.overlap import Overlap
 from tests.harness.simulation import rows
 from tests.harness.simulation.blobs import BlobCache
 from tests.harness.simulation.loop import SimulatedLoop, WouldBlock

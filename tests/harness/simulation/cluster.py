@@ -12,17 +12,17 @@ from typing import Any
 from paramserver.base.identity import new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.storage.directory import Directory
-from paramserver.cluster.coordination.store.embedded import EmbeddedStore
-from paramserver.cluster.coordination.store.interface import Op
-from paramserver.cluster.coordination.store.messages import Transact
-from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.config.secrets import StatusTokens
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination.store.embedded import EmbeddedStore
+from paramserver.coordination.store.interface import Op
+from paramserver.coordination.store.messages import Transact
+from paramserver.coordination.store.tree import Tree
 from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.worker.role import WorkerRole
+from paramserver.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
 from tests.harness.simulation.loop import MAX_WORK, Process

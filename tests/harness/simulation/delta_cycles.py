@@ -15,10 +15,10 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import DeltaPlan
 from paramserver.scheduler.state.records import Worker
-from paramserver.training.worker.deltas.assignments import Assignments
-from paramserver.training.worker.deltas.exchanges import Exchanges, FragmentSnapshot
-from paramserver.training.worker.deltas.trainer import DeltaTrainer
-from paramserver.training.worker.trainer import Trainer
+from paramserver.worker.deltas.assignments import Assignments
+from paramserver.worker.deltas.exchanges import Exchanges, FragmentSnapshot
+from paramserver.worker.deltas.trainer import DeltaTrainer
+from paramserver.worker.trainer import Trainer
 
 
 @dataclass

@@ -33,7 +33,7 @@ from paramserver.shard.dense.deltas import Divisor
 from paramserver.shard.messages import Push
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.training.worker.loop import RunWorker
+from paramserver.worker.loop import RunWorker
 from tests.harness.simulation.arithmetic import INITIAL_WEIGHT, Arithmetic
 from tests.harness.simulation.controls import RATE_UNIT
 from tests.harness.simulation.loop import InvariantViolation

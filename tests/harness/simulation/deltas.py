@@ -16,7 +16,7 @@ from paramserver.config.spec.run import PretrainedLayer, TableRunSpec
 from paramserver.config.spec.table import Compression, Optimizer
 from paramserver.errors import RequestFailed
 from paramserver.scheduler.messages import Report
-from paramserver.training.worker.reporter import Reporter
+from paramserver.worker.reporter import Reporter
 from tests.harness.simulation.faults import LATE_FAILOVER, TERMINATE, Fault
 from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts, with_lost_slices
 from tests.harness.simulation.slow_network import CODECS

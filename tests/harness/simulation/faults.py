@@ -7,10 +7,10 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from paramserver.cluster.coordination.node_data import encode
-from paramserver.cluster.coordination.store.interface import ANY, Create, Delete, Set
-from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.cluster.history import initial_map
+from paramserver.coordination.node_data import encode
+from paramserver.coordination.store.interface import ANY, Create, Delete, Set
+from paramserver.coordination.store.messages import Transact
 from paramserver.errors import StoreError
 from paramserver.scheduler.messages import CheckpointDone, Report
 from paramserver.shard.messages import Pull

@@ -8,10 +8,10 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.timing import LONG_POLL_FRACTION
-from paramserver.cluster.coordination.store.messages import Transact, TransactReply
 from paramserver.cluster.messages import GetMap, GetMapReply
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import RUN_TABLE_SUFFIX
+from paramserver.coordination.store.messages import Transact, TransactReply
 from paramserver.scheduler.messages import PullPermit, RequestPull
 from paramserver.shard.messages import Pull, PullReply, PushSums, PushSumsReply
 from paramserver.shard.replication.messages import ReplicateSlices

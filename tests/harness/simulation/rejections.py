@@ -10,7 +10,7 @@ from unittest import mock
 
 from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.errors import StepNotOpen
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 
 MAX_REJECTED_PUSHES = 1000
 """How often a worker may push the same step to slices that have not reached it."""

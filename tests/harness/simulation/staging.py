@@ -18,9 +18,9 @@ from paramserver.shard.messages import PushSums
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver.training.task import StepResult
-from paramserver.training.worker.bsp.gradients import StepGradients
-from paramserver.training.worker.compute_thread import ComputeThread
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.bsp.gradients import StepGradients
+from paramserver.worker.compute_thread import ComputeThread
+from paramserver.worker.table import WorkerTable
 
 
 class StagingChecker:

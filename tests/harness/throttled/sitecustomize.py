@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
 
-TARGET_MODULE = "nodes.builtin.worker.compute"
+TARGET_MODULE = "nodes.builtin.learning.compute"
 SLEEP_SECONDS = 0.005
 HELD_SLEEP_SECONDS = 0.25
 GRADIENTS = itertools.count()

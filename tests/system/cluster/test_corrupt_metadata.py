@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.cluster.coordination.connecting import open_store
-from paramserver.cluster.coordination.store.interface import ANY, MAX_ZNODE_BYTES
-from paramserver.cluster.coordination.store.session import CoordinationStore
+from paramserver.coordination.connecting import open_store
+from paramserver.coordination.store.interface import ANY, MAX_ZNODE_BYTES
+from paramserver.coordination.store.session import CoordinationStore
 from paramserver.errors import NodeExists, NoNode
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.network import TcpNetwork

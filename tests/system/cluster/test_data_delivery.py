@@ -12,7 +12,7 @@ import pytest
 from nodes.builtin.data.preparation import writer
 from nodes.builtin.data.remote.shared_cache import SharedCache
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.learning.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.driver.plan import Plan

@@ -22,7 +22,7 @@ from paramserver.shard.messages import Push
 from paramserver.training.driver.driver import Driver
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, LocalSteps, StepResult
-from paramserver.training.worker.watch import TEST_STEP
+from paramserver.worker.watch import TEST_STEP
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train, until
 from tests.harness.computes import StartTogether, Wrapped
 from tests.system.cluster.test_replicated_deltas import counted

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning import backend
 from nodes.builtin.models.file import MODEL_FILE
-from nodes.builtin.worker import backend
 from paramserver.training.driver.plan import new_run_name
 from paramserver_kernels.device import transfer_queue
 from paramserver_kernels.device.discovery import devices

@@ -12,8 +12,8 @@ import pytest
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
-from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.builtin.worker import backend
+from nodes.builtin.learning import backend
 from paramserver.base.arrays import Floats
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, LocalSteps, StepResult

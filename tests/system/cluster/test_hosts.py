@@ -15,8 +15,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from nodes.builtin.learning import learner
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
 from paramserver.client.steps import StepPush
 from paramserver.shard.dense.sums import Staging
@@ -25,8 +25,8 @@ from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp.gradients import StepGradients
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.bsp.gradients import StepGradients
+from paramserver.worker.table import WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
 from tests.system.cluster.test_replicated_deltas import counted
@@ -155,7 +155,7 @@ async def test_worker_stages_nothing_before_its_host_has_replicated_the_previous
         assert not (info.step and is_last(info)) or staged.wait(60)
         return result
 
-    monkeypatch.setattr("paramserver.training.worker.table.MAX_ORDERING_DELAY", 30.0)
+    monkeypatch.setattr("paramserver.worker.table.MAX_ORDERING_DELAY", 30.0)
     monkeypatch.setattr("paramserver.client.steps.MAX_ORDERING_DELAY", 30.0)
     monkeypatch.setattr(WorkerTable, "stage", staging)
     monkeypatch.setattr(Replicator, "_deliver", delivering)

@@ -11,12 +11,12 @@ import numpy as np
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
-from paramserver.cluster.coordination.node_data import encode
-from paramserver.cluster.coordination.store.interface import ANY, Delete
-from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.history import initial_map, new_id
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination.node_data import encode
+from paramserver.coordination.store.interface import ANY, Delete
+from paramserver.coordination.store.session import CoordinationStore
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until

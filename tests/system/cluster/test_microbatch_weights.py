@@ -14,7 +14,7 @@ from paramserver.base.arrays import Floats
 from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.errors import UserError
 from paramserver.training.task import Compute, StepResult
-from paramserver.training.worker.compute_thread import with_valid_weight
+from paramserver.worker.compute_thread import with_valid_weight
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.computes import Wrapped
 

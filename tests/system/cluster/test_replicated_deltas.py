@@ -13,7 +13,7 @@ from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.replication.replay import UpdateReplay
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 from tests.harness.cluster import SECRET, cluster, until
 
 SIZE = 300_000

@@ -35,7 +35,7 @@ from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.result import Result
 from paramserver.training.task import Task
-from paramserver.training.worker.table import WorkerTable
+from paramserver.worker.table import WorkerTable
 from tests.harness import row_runs
 from tests.harness.checkpoints import DAMAGE, checkpoints_of
 from tests.harness.cluster import until

@@ -224,7 +224,7 @@ async def test_run_fails_if_the_cluster_map_is_full(
     # Without compression, the map grows in equal steps. Only the coordinator limits it.
     monkeypatch.setattr("paramserver.cluster.map.MAX_PLAIN_TABLES", limit)
     monkeypatch.setattr("paramserver.cluster.leader.service.MAX_TABLES_BYTES", 1 << 20)
-    monkeypatch.setattr("paramserver.cluster.coordination.store.interface.MAX_ZNODE_BYTES", limit)
+    monkeypatch.setattr("paramserver.coordination.store.interface.MAX_ZNODE_BYTES", limit)
     async with (
         cluster(both=1) as running,
         open_client(

@@ -12,7 +12,7 @@ import pytest
 
 import paramserver
 from nodes.builtin.driver.best_weights import restore_best_weights
-from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.learning.compute import ModelCompute
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.errors import BadMessage

@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from nodes.builtin.driver.resume import resume_plan
+from nodes.builtin.learning.compute import ModelCompute
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.solvers.distributed.checks import check_solver
 from nodes.builtin.solvers.distributed.state import SolverState
-from nodes.builtin.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.checkpoint.slices import files

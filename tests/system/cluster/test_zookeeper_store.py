@@ -19,13 +19,13 @@ from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
 import paramserver
-from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.coordination.store.ensemble import open_zookeeper
-from paramserver.cluster.coordination.store.interface import SessionState
-from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig
+from paramserver.coordination.coordinator import Coordinator
+from paramserver.coordination.member_info import MemberInfo
+from paramserver.coordination.store.ensemble import open_zookeeper
+from paramserver.coordination.store.interface import SessionState
+from paramserver.coordination.store.session import CoordinationStore
+from paramserver.coordination.store.zookeeper import ZooKeeperCredentials
 from paramserver.errors import (
     AuthenticationFailed,
     ConfigurationError,

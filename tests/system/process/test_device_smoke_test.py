@@ -12,7 +12,7 @@ import pytest
 from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver import session
-from nodes.builtin.worker import smoke_test
+from nodes.builtin.learning import smoke_test
 from paramserver.base import Floats
 from paramserver.errors import NotReady
 from paramserver_kernels.device import probe

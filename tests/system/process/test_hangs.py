@@ -14,7 +14,7 @@ HUNG_DEVICE = """
 import sys, time
 
 if "worker" in sys.orig_argv:
-    from nodes.builtin.worker.compute import ModelCompute
+    from nodes.builtin.learning.compute import ModelCompute
 
     def gradient(self, weights, epoch, *rest, compute=ModelCompute.gradient, **options):
         time.sleep(1000 if epoch == 5 else 0.02)
@@ -24,7 +24,7 @@ if "worker" in sys.orig_argv:
 """
 FORKS_AND_FREEZES = """
 import ctypes, os, sys
-from nodes.frameworks.worker import stalls
+from nodes.frameworks.runtime import stalls
 
 stalls.POLL_INTERVAL = 0.1
 limit = 60

@@ -18,12 +18,12 @@ from paramserver.checkpoint.messages import WriteSlices
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.operator import Operator
 from paramserver.client.table import TableClient
-from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config.spec.rows import SparseOptimizer
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
+from paramserver.coordination.documents import Document
 from paramserver.errors import (
     BadCheckpoint,
     NotReady,

@@ -15,12 +15,12 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import ROW_REPORT_INTERVAL
 from paramserver.client.connect import Client
-from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.store.interface import ANY, Delete, Set
 from paramserver.errors import NotReady
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.wire.handshake import Identity

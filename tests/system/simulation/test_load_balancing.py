@@ -14,7 +14,7 @@ from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.scheduler.dispatch.step import COLD_STEPS
 from paramserver.scheduler.machine.review import MIN_REVIEWS
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.worker.compute_thread import ComputeThread
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import WouldBlock

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
 from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.messages import CreateTable, Probe
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.coordination.store.interface import ANY, Delete, Set
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.ownership import discard, read_submitted

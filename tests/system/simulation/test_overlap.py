@@ -12,7 +12,7 @@ import pytest
 from paramserver.base.identity import Consistency
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.worker.compute_thread import ComputeThread
 from paramserver_kernels.engine.magnitude import is_finite
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.training import RunOutcome

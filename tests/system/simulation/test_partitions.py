@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 import pytest
 
-from paramserver.cluster.coordination.election import Election
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.election import Election
 from paramserver.errors import Unavailable
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop

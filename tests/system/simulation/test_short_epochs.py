@@ -15,7 +15,7 @@ from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import RequestCheckpoint, SetLearningRate, StopRun, WatchRun
 from paramserver.training.driver.best_model import PINNED_PREFIX, read_validation
 from paramserver.training.task import StepResult
-from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.worker.compute_thread import ComputeThread
 from tests.harness.simulation.arithmetic import Arithmetic
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.training import RunOutcome, SimulatedRun

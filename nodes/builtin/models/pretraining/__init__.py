@@ -2,7 +2,7 @@
 
 In the first epochs of a run, each hidden dense layer in turn is trained without labels. One such
 layer's training is called a stage. This package plans the stages and enqueues their gradients.
-`nodes.builtin.worker` calls it in place of backpropagation, and the usual optimizer applies the
+`nodes.builtin.learning` calls it in place of backpropagation, and the usual optimizer applies the
 gradients.
 
 - `config` defines the recipe's `pretrain` section.

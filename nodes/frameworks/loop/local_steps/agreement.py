@@ -23,8 +23,8 @@ from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import NUMPY, decode, encode
 from paramserver.errors import UserError
-from paramserver.scheduler import MAX_UNEXPLAINED
 from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES
+from paramserver.worker import MAX_UNEXPLAINED
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from nodes.frameworks.loop.local_steps.schedule import Timing
 from nodes.frameworks.loop.local_steps.stream import MAX_NORM
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from paramserver.errors import UserError
-from paramserver.scheduler import is_unexplained
+from paramserver.worker import is_unexplained
 
 MetricSums = dict[str, tuple[float, float]]
 """The weighted sum of each metric, and the sum of its weights."""

@@ -19,7 +19,7 @@ from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import Placement
 from paramserver.errors import Diverged, UserError
-from paramserver.scheduler import NormLimit
+from paramserver.worker import NormLimit
 
 log = logging.getLogger(__name__)
 

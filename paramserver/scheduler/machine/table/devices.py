@@ -1,6 +1,6 @@
 """Compares the workers' answers to the known-answer test, and quarantines faulty devices.
 
-A worker can tell by itself that its device has changed; see `paramserver.training.worker.watch`. Only
+A worker can tell by itself that its device has changed; see `paramserver.worker.watch`. Only
 the others can show that it was wrong from the start. So a worker gets no task until another one's
 answer agrees with its own, or no further worker is expected. If the answers differ, the largest group
 is right. If there is no largest group, the run fails rather than guess.

@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from nodes.builtin.learning.accumulation import Accumulation
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.recipe.loading import bundled_recipe_text
-from nodes.builtin.worker.accumulation import Accumulation
-from nodes.builtin.worker.learner import Learner
 from paramserver.base import Span, aligned
 from paramserver.errors import NotReady
 from paramserver.training import MicrobatchInfo

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.builtin.worker.learner import Learner
+from nodes.builtin.learning.learner import Learner
 from paramserver.base.arrays import aligned
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update

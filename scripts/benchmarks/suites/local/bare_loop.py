@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.learning.compute import ModelCompute
 from paramserver.base.arrays import aligned
 from paramserver.config.spec.clipping import clip_factor
 from paramserver.config.spec.table import optimizer_spec

@@ -31,7 +31,7 @@ from paramserver.training.task import (
     ReportActivity,
     StepResult,
 )
-from paramserver.training.worker.role import WorkerRole
+from paramserver.worker.role import WorkerRole
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.results import Prepared
 from scripts.benchmarks.suites.cluster import shard_role

@@ -29,9 +29,9 @@ import numpy.typing as npt
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.connect import Client, connect
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.keyring import Keyring
+from paramserver.coordination.member_info import Member
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.tcp.network import TcpNetwork

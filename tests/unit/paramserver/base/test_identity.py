@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from paramserver.base.identity import new_identity
-from paramserver.cluster.coordination.layout import is_name
+from paramserver.coordination.layout import is_name
 
 
 @pytest.mark.parametrize(

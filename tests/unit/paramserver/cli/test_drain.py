@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.cli.drain import _find, _is_last_worker
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.errors import UserError
 
 SHARD = MemberInfo(name="s1", incarnation=1, address="a:1", roles=["shard"])

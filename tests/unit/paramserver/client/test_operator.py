@@ -11,15 +11,10 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import (
-    Member,
-    RunEntry,
-    ScriptPlacement,
-    SliceBlock,
-    TableEntry,
-)
+from paramserver.cluster.map_entries import RunEntry, ScriptPlacement, SliceBlock, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.errors import NotReady, RequestFailed, Unreachable
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.table.run import TableRun

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from paramserver.client.routing import MAX_BODY_BYTES, group_slices
-from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
+from paramserver.cluster.map_entries import SliceBlock, TableEntry
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 
 SIZE = 16 * 1024
 MEMBERS = tuple(Member(name=name, incarnation=1, address=f"{name}:7000") for name in "ab")

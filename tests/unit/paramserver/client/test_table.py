@@ -13,10 +13,11 @@ from paramserver.base.identity import PeerId
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
+from paramserver.cluster.map_entries import SliceBlock, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.errors import DeadlineExceeded, UserError
 from paramserver.shard.messages import Pull, PullReply, PushSumsReply, SliceVersion
 from tests.harness.virtual_time import VirtualLoop, elapse

@@ -17,9 +17,9 @@ from paramserver.cluster.history import (
     stamped,
 )
 from paramserver.cluster.map import ClusterMap, read_map
-from paramserver.cluster.map_entries import Member
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 
 A, B, C = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
 SPEC = TableSpec(size=3)

@@ -9,8 +9,8 @@ import pytest
 
 from paramserver.base import hosts
 from paramserver.cluster.joining import advertised_host, register
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.errors import ConfigurationError, NotReady
 from tests.harness.wire import in_virtual_time
 

@@ -19,9 +19,9 @@ from paramserver.cluster.leader.service import MAX_TABLES_BYTES
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, changed_tables, read_map
 from paramserver.cluster.map_entries import TableEntry
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config import Optimizer, TableSpec
 from paramserver.config.spec.shapes import MAX_ARRAYS
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.errors import BadMessage, InvalidDocument, Rejected, ShardFull, UserError
 
 MIB = 1 << 20

@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 
 from paramserver.cluster.leader.service import MAX_TABLES_BYTES
 from paramserver.cluster.map import ClusterMap, parse_map, read_map, removed_members
-from paramserver.cluster.map_entries import Chain, Member
+from paramserver.cluster.map_entries import Chain
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES, slice_bounds
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.errors import InvalidDocument, VersionMismatch
 
 PEERS = tuple(Member(name=f"peer-{i}", incarnation=i, address=f"h:{i}") for i in range(3))

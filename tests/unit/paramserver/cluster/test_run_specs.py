@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from paramserver.cluster import run_specs
-from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.config.spec.run import RunSpec, TableRunSpec, parse_run_spec
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.documents import Document
 from paramserver.errors import InvalidDocument
 
 

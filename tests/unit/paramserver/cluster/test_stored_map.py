@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.coordination.member_info import Member
 from tests.harness.coordination_clusters import Cluster, run_embedded
 
 SHARDS = [Member(name="a", incarnation=1, address="a:1")]

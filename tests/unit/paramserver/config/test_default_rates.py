@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from paramserver.cluster.map import ClusterMap, read_map
-from paramserver.cluster.map_entries import Member
 from paramserver.config import Optimizer, SparseOptimizer, TableSpec
+from paramserver.coordination.member_info import Member
 
 SHARDS = [Member(name="a", incarnation=1, address="a:1")]
 

@@ -7,10 +7,9 @@ from typing import Any
 import pytest
 
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member, MemberInfo
 from paramserver.peer.drain import Drain
 
 ME, OTHER = (Member(name=name, incarnation=1, address=f"{name}:1") for name in ("me", "other"))

@@ -10,11 +10,11 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.errors import UnknownTable
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.scheduler.messages import WatchRun

@@ -13,8 +13,8 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 from paramserver.checkpoint import RunLog, load_latest, open_log
-from paramserver.cluster import MemberInfo
 from paramserver.config import ScriptRunSpec
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.files import FileServer
 from paramserver.files.messages import WriteBlobs
 from paramserver.scheduler.machine import safeguard

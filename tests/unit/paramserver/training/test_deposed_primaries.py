@@ -9,7 +9,7 @@ import pytest
 from paramserver.errors import NotReady
 from paramserver.scheduler.messages import BestWeights
 from paramserver.training.driver.table_saver import TableSaver
-from paramserver.training.worker.loop import RunWorker
+from paramserver.worker.loop import RunWorker
 
 CHAIN_VERSION = 7
 

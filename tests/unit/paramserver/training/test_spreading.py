@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.cluster import ClusterMap, Member
+from paramserver.cluster import ClusterMap
 from paramserver.config import Compression, Optimizer, TableRunSpec, TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.training.driver.spreading import HostGrowth, spread_over
 
 

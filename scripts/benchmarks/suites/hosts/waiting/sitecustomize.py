@@ -11,7 +11,7 @@ import time
 
 
 def _emulate_device(example_seconds: float) -> None:
-    from nodes.builtin.worker.compute import ModelCompute
+    from nodes.builtin.learning.compute import ModelCompute
     from paramserver.base.arrays import Floats
     from paramserver.training import FULL_BATCH, MicrobatchInfo, StepResult
     from scripts.benchmarks.harness.gradients import SyntheticGradients

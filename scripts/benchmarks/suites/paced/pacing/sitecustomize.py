@@ -49,9 +49,9 @@ class Pace:
 
 def _pace_device(pace: Pace) -> None:
     """Wrap the two methods with which a worker trains, and let it take its device for a GPU."""
-    from nodes.builtin.worker.compute import ModelCompute
+    from nodes.builtin.learning.compute import ModelCompute
     from paramserver.client import Spacing
-    from paramserver.training.worker.deltas import trainer
+    from paramserver.worker.deltas import trainer
 
     # A paced host stands for one with its own device, which loses no time to the work of the CPU.
     vars(trainer)["Spacing"] = lambda *arguments, uses_cpu: Spacing(*arguments, uses_cpu=False)

@@ -19,9 +19,9 @@ from nodes.builtin.inference.metrics_text import format_report
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.spark_outputs import SparkOutputs
 from nodes.builtin.inference.trained import TrainedModel
+from nodes.builtin.learning.compute import ModelCompute
 from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.builtin.worker.compute import ModelCompute
 from nodes.cli.model import predict
 from nodes.cli.options import data_flags
 from nodes.errors import ModelError

@@ -20,7 +20,7 @@ from nodes.builtin.inference.metric_state import (
     serialize_state,
 )
 from nodes.builtin.inference.metrics import compute_metrics
-from nodes.builtin.worker.compute import ModelCompute
+from nodes.builtin.learning.compute import ModelCompute
 from nodes.errors import DataError
 from paramserver.base import Span
 from paramserver.errors import UserError

@@ -9,8 +9,8 @@ import pytest
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.inference.metric_state import deserialize_state
+from nodes.builtin.learning.compute import ModelCompute
 from nodes.builtin.models import Model, ModelConfig
-from nodes.builtin.worker.compute import ModelCompute
 from nodes.errors import DataError
 from paramserver_kernels.factory import open_engine
 

@@ -17,10 +17,10 @@ import nodes
 from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.builtin.data.arrays.saving import write_arrays
 from nodes.builtin.inference.evaluation import _load_recipe_dataset
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
 from nodes.builtin.models.forward import EngineForward
-from nodes.builtin.worker.learner import Learner
 from nodes.errors import DataError, ModelError
 from paramserver_kernels.factory import open_engine
 from tests.harness.devices import OPENCL

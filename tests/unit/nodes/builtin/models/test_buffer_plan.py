@@ -5,12 +5,12 @@ import math
 import numpy as np
 import pytest
 
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model, ModelConfig, execution
 from nodes.builtin.models.backward_plan import live_ranges
 from nodes.builtin.models.buffer_plan import LiveRange, assign_offsets
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, HostForward
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.builtin.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine

@@ -8,9 +8,9 @@ import pytest
 from pydantic import ValidationError
 
 from nodes.builtin.data import DataConfig, load_dataset
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.forward import EngineForward, HostForward
-from nodes.builtin.worker.learner import Learner
 from nodes.errors import ModelError
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine

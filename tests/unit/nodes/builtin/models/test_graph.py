@@ -12,11 +12,11 @@ import nodes
 from nodes.builtin.data import Dataset, Schema
 from nodes.builtin.data.arrays.assemble import from_arrays
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
+from nodes.builtin.learning.learner import Learner
+from nodes.builtin.learning.options import BatchPosition
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.forward import EngineForward, HostForward
 from nodes.builtin.models.layer_config import LAYER_KEYS, SPARSE_TYPES
-from nodes.builtin.worker.learner import Learner
-from nodes.builtin.worker.options import BatchPosition
 from nodes.errors import ModelError
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine

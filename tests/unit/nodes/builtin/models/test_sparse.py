@@ -14,14 +14,14 @@ from nodes.builtin.data import Schema
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning.learner import Learner
+from nodes.builtin.learning.sparse_compute import SparseModelCompute
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.file import write_model
 from nodes.builtin.models.forward import EngineForward
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.worker.learner import Learner
-from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from nodes.cli.describe import summary
 from nodes.errors import ModelError
 from paramserver.base.arrays import Floats

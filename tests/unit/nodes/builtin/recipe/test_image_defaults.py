@@ -8,10 +8,10 @@ import pytest
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.driver.task import RecipeTask
+from nodes.builtin.learning.compute import ModelCompute
 from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.models.forward import HostForward
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.builtin.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver_kernels.factory import open_engine
 from tests.harness.images import SHAPES, write_shapes

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset, permutation
+from nodes.builtin.learning.learner import Learner
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from nodes.builtin.recipe.loading import (
@@ -14,7 +15,6 @@ from nodes.builtin.recipe.loading import (
     load_recipe,
     recipe_file,
 )
-from nodes.builtin.worker.learner import Learner
 from paramserver.config.documents import to_toml
 from paramserver.config.loading import list_values
 from paramserver.config.spec.run import TableRunSpec

@@ -17,7 +17,7 @@ from nodes.frameworks.member.layout import (
     reducer_of,
     reducers_by_host,
 )
-from paramserver.cluster import Member
+from paramserver.coordination.member_info import Member
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 

@@ -12,9 +12,10 @@ from paramserver.checkpoint.messages import EndCheckpoint, PinSlices, PinSlicesR
 from paramserver.checkpoint.runs.snapshots import RunSnapshots
 from paramserver.client.routing import Router
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
+from paramserver.cluster.map_entries import SliceBlock, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.run import TableRunSpec
+from paramserver.coordination.member_info import Member
 from paramserver.errors import NotReady
 from paramserver.scheduler.messages import SnapshotAt
 from tests.harness.runs import spec

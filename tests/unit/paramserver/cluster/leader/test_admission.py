@@ -12,10 +12,10 @@ from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, read_map
-from paramserver.cluster.map_entries import PAUSED, Member, TableStorage
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.cluster.map_entries import PAUSED, TableStorage
 from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
+from paramserver.coordination.member_info import Member, MemberInfo
 from tests.harness.registrations import registration
 
 MIB = 1 << 20

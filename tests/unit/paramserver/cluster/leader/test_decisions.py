@@ -11,12 +11,12 @@ from paramserver.cluster.history import initial_map, merged, new_id, stamped
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member, QueuedRun
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.cluster.map_entries import QueuedRun
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.coordination.member_info import Member, MemberInfo
 from paramserver.errors import NotReady, Rejected, TableExists
 from tests.harness.registrations import registration
 

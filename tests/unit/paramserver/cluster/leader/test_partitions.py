@@ -10,7 +10,7 @@ from paramserver.cluster.leader.failover import repair_chains
 from paramserver.cluster.leader.partitions import with_cut_off_shards
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
+from paramserver.coordination.member_info import Member
 from tests.harness.registrations import registration
 from tests.unit.paramserver.cluster.leader.test_decisions import RUN
 

@@ -11,8 +11,8 @@ from paramserver.cluster.history import initial_map, merged, needs_merge, stampe
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, read_map, removed_members
-from paramserver.cluster.map_entries import Member
 from paramserver.config import ScriptRunSpec
+from paramserver.coordination.member_info import Member
 from tests.harness.registrations import registration
 
 SPEC = ScriptRunSpec(name="r", driver=("driver", 1))

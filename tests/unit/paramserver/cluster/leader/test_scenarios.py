@@ -18,11 +18,11 @@ from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.failover import finish_catch_up, remove_unreachable
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Chain, Member
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.cluster.map_entries import Chain
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member, MemberInfo
 from tests.harness.registrations import registration
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.member_info import MemberInfo
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.monitor.events.membership import MembershipLog
 
 

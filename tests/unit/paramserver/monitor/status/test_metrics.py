@@ -15,10 +15,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import MemberInfo
 from paramserver.monitor.status import metrics
 from paramserver.monitor.status.document import describe_cluster, describe_ending
 from paramserver.monitor.status.metrics import StatusCollector

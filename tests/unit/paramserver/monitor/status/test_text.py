@@ -9,12 +9,11 @@ import numpy as np
 from paramserver.client.packing import packed_fields
 from paramserver.client.values import split_value
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
-from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetHealthReply, Problem
 from paramserver.config import parse_table_spec
 from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member, MemberInfo
 from paramserver.monitor.status.document import describe_cluster, describe_tables
 from paramserver.monitor.status.overview import RunFacts, summarize_run
 from paramserver.monitor.status.text import format_status, format_tables

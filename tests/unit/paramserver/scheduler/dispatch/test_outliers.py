@@ -6,13 +6,8 @@ import math
 
 import pytest
 
-from paramserver.scheduler.dispatch.outliers import (
-    FIRST_WINDOW,
-    OUTLIER_FACTOR,
-    NormLimit,
-    norms_agree,
-    outvoted,
-)
+from paramserver.scheduler.dispatch.outliers import OUTLIER_FACTOR, norms_agree, outvoted
+from paramserver.worker.limits import FIRST_WINDOW, NormLimit
 
 
 def test_only_a_confirmed_finite_norm_raises_the_limit() -> None:

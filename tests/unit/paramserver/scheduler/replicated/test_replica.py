@@ -13,9 +13,9 @@ from paramserver.base.identity import PeerId
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
+from paramserver.coordination.member_info import Member
 from paramserver.errors import WrongAttempt
 from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.receive_budget import ReceiveBudget

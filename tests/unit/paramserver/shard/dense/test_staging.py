@@ -7,8 +7,8 @@ import tracemalloc
 import numpy as np
 
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Member
 from paramserver.config.spec.table import TableSpec
+from paramserver.coordination.member_info import Member
 from paramserver.shard.dense.sums import MAX_SIZES, MIN_CHARGE, Staging
 from tests.harness.shard import A, B
 

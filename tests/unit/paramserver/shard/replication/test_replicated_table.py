@@ -11,8 +11,8 @@ import pytest
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap, positions_of
-from paramserver.cluster.map_entries import Member
 from paramserver.config.spec.table import Optimizer
+from paramserver.coordination.member_info import Member
 from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE, pack
 from paramserver.shard.dedup import MAX_WORKERS

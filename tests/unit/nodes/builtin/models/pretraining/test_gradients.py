@@ -11,12 +11,12 @@ import pytest
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.config import DataConfig
+from nodes.builtin.learning.learner import Learner
+from nodes.builtin.learning.options import BatchPosition
 from nodes.builtin.models import ModelConfig
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.models.pretraining.plan import Pretraining, PretrainingStage
 from nodes.builtin.models.pretraining.step import FIRST_STREAM_ID
-from nodes.builtin.worker.learner import Learner
-from nodes.builtin.worker.options import BatchPosition
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver_kernels.ops.random import rng_state, uniforms
 from paramserver_kernels.reference.float64 import Float64Engine
