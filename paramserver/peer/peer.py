@@ -13,6 +13,7 @@ from typing import Any
 
 import paramserver.checkpoint
 import paramserver.cluster
+import paramserver.coordination
 import paramserver.shard
 from paramserver.base import (
     LONG_POLL_FRACTION,
@@ -362,10 +363,12 @@ class Peer:
             await self._applier.prepare()
         if self._role is not None:
             await self._role.prepare()
-        embedded: paramserver.cluster.EmbeddedStore | None = None
+        embedded: paramserver.coordination.EmbeddedStore | None = None
         if self._hosts_coordinator:
             timeout = self.config.cluster.session_timeout
-            embedded = paramserver.cluster.EmbeddedStore(session_timeout=timeout, clock=self._clock)
+            embedded = paramserver.coordination.EmbeddedStore(
+                session_timeout=timeout, clock=self._clock
+            )
             self.requests.add(embedded.service.handlers)
             stack.push_async_callback(embedded.close)
         await self._listen(stack)
@@ -414,7 +417,9 @@ class Peer:
         stack.push_async_callback(server.close)
 
     async def _join_coordinator(
-        self, stack: contextlib.AsyncExitStack, embedded: paramserver.cluster.EmbeddedStore | None
+        self,
+        stack: contextlib.AsyncExitStack,
+        embedded: paramserver.coordination.EmbeddedStore | None,
     ) -> None:
         cluster = self.config.cluster
         store: CoordinationStore | None = embedded

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
-import paramserver.cluster
+import paramserver.coordination
 import paramserver.scheduler
 import paramserver.shard
 from paramserver.base import POLL_INTERVAL, PeerId
@@ -61,7 +61,7 @@ class PeerContext(Protocol):
         """A separate connection pool for downloading and uploading a run's data files (blobs)."""
 
     @property
-    def coordinator(self) -> paramserver.cluster.Coordinator:
+    def coordinator(self) -> paramserver.coordination.Coordinator:
         """The client of the coordinator, which lists the cluster's members."""
 
     @property

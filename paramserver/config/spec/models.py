@@ -27,7 +27,7 @@ class OptimizerModel(FrozenModel):
     Validation does not, because stored documents omit a rate that equals the field's own default.
     """
 
-    default_rates: ClassVar[Mapping[str, float]] = {}
+    _default_rates: ClassVar[Mapping[str, float]] = {}
     """The default learning rate of each algorithm for which it is not the field's default."""
 
     def __init__(self, /, **values: Any) -> None:
@@ -40,7 +40,7 @@ class OptimizerModel(FrozenModel):
     @classmethod
     def with_default_rate(cls, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return a user's unvalidated settings, with the algorithm's rate wherever they give none."""
-        rate = cls.default_rates.get(str(values.get("name")))
+        rate = cls._default_rates.get(str(values.get("name")))
         default = {} if rate is None else {"learning_rate": rate}
         filled = {**default, **values}
         if isinstance(phases := values.get("phases"), list | tuple):

@@ -81,7 +81,7 @@ class SparseOptimizer(OptimizerModel):
         ```
     """
 
-    default_rates: ClassVar = {"adam": 0.001}
+    _default_rates: ClassVar = {"adam": 0.001}
 
     name: SparseOptimizerName = "adagrad"
     learning_rate: Rate = 0.1

@@ -165,7 +165,7 @@ class Optimizer(Hyperparameters, OptimizerModel):
         ```
     """
 
-    default_rates: ClassVar = {"adagrad": 0.01, "rmsprop": 0.01, "adam": 0.001, "adamw": 0.001}
+    _default_rates: ClassVar = {"adagrad": 0.01, "rmsprop": 0.01, "adam": 0.001, "adamw": 0.001}
 
     name: OptimizerName = "sgd"
     phases: Phases = ()
