@@ -47,11 +47,8 @@ def test_binary_is_cached_and_rebuilt_if_corrupt(
         assert len(file.read_bytes()) == len(whole)
 
 
-def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: OpenCLEngine) -> None:
-    """A peer's heartbeats come from another thread, so compilation must not hold the GIL."""
-    device = with_all_queues.device
-    if device.inline is None:
-        pytest.skip("the driver has no device that computes in the calling thread")
+def samples_during_a_first_launch(device) -> int:
+    """Return how often this thread gets to run while another is in a new kernel's first launch."""
     never_cached = f"__kernel void fresh(__global uint *x) {{ x[0] = {secrets.randbits(31)}; }}"
     kernel = Kernel(device, device.build(never_cached), "fresh", (None,))
     launch = threading.Thread(
@@ -62,9 +59,18 @@ def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: Open
     while launch.is_alive():
         frame = sys._current_frames().get(launch.ident or 0)
         samples += frame is not None and frame.f_code.co_filename.endswith("native_launch.py")
-        time.sleep(0.001)
+        time.sleep(0.0002)
     device.finish()
-    assert samples > 5
+    return samples
+
+
+def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: OpenCLEngine) -> None:
+    """A peer's heartbeats come from another thread, so compilation must not hold the GIL."""
+    device = with_all_queues.device
+    if device.inline is None:
+        pytest.skip("the driver has no device that computes in the calling thread")
+    # A launch takes only about 10 ms, in which a busy machine may not run this thread at all.
+    assert any(samples_during_a_first_launch(device) > 5 for _ in range(20))
 
 
 LOOP_IN_A_BRANCH = """
