@@ -1,7 +1,7 @@
 """Finds a table's arrays in a user's values, and by their names, at a small cost for each array.
 
 `paramserver.client.values` can take any value apart, but builds the path of every array to do so. A
-handle's pushes and pulls all have the table's structure, so its `Layout` works that out once.
+handle's pushes and pulls all have the table's structure, so its `TableLayout` works that out once.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paramserver.base import Floats, join_first, numpy_dtype
-from paramserver.client.selection import Gradient, Selection
+from paramserver.client.selection import ElementSelection, Gradient
 from paramserver.client.values import (
     MAX_LISTED,
     NamedTuples,
@@ -57,14 +57,14 @@ class Wanted(NamedTuple):
 
     nodes: dict[str, _Node]
     indices: list[int]
-    selection: Selection
+    selection: ElementSelection
 
 
 class _Irregular(Exception):
     """Signals that a value does not plainly have the table's structure."""
 
 
-class Layout:
+class TableLayout:
     """Converts between a user's values and the elements of the table ``name``.
 
     Args:
@@ -195,6 +195,12 @@ class Layout:
             raise _Irregular
         for key, item in items:
             child = children.get(key) or self._nodes.get(key_path(node.path, key))
+            if (
+                child is None
+                and node.kind == "dict"
+                and not isinstance(item, Mapping | list | tuple)
+            ):
+                raise self._unknown_name(key_path(node.path, key))
             if child is None or child is node:
                 raise _Irregular
             if item is None:
@@ -206,8 +212,13 @@ class Layout:
             else:
                 found[child.first] = item
 
-    def _select(self, indices: Iterable[int]) -> Selection:
-        return Selection([self._ranges[at] for at in indices])
+    def _select(self, indices: Iterable[int]) -> ElementSelection:
+        return ElementSelection([self._ranges[at] for at in indices])
+
+    def _unknown_name(self, name: object) -> UserError:
+        known = join_first([f"{path!r:.80}" for path in self._paths], MAX_LISTED)
+        has = "it is a single array" if self._root.kind == "array" else f"it has {known}"
+        return UserError(f"table {self._name!r} has no array named {name!r:.80}: {has}")
 
     # Pulls
 
@@ -224,9 +235,7 @@ class Layout:
             names if isinstance(names, Iterable) and not isinstance(names, str) else [names]
         ):
             if not isinstance(name, str) or name not in self._nodes:
-                known = join_first([f"{path!r:.80}" for path in self._paths], MAX_LISTED)
-                has = "it is a single array" if self._root.kind == "array" else f"it has {known}"
-                raise UserError(f"table {self._name!r} has no array named {name!r:.80}: {has}")
+                raise self._unknown_name(name)
             nodes[name] = self._nodes[name]
         indices = sorted({at for node in nodes.values() for at in range(node.first, node.stop)})
         return Wanted(nodes, indices, self._select(indices))
@@ -244,7 +253,7 @@ class Layout:
             arrays = [flat[at] if to is None else flat[at].reshape(to) for at, to in self._views]
         return self._build(self._root, arrays)
 
-    def _view(self, flat: Floats, index: int, selection: Selection | None) -> Any:
+    def _view(self, flat: Floats, index: int, selection: ElementSelection | None) -> Any:
         """Return array number ``index`` as a view of ``flat``, which has the elements ``selection``."""
         start, stop = self._ranges[index]
         shift = 0 if selection is None else selection.position(start) - start

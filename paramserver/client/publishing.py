@@ -15,7 +15,7 @@ from paramserver.base import LONG_POLL_FRACTION, Floats
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router, find_table
-from paramserver.client.selection import Selection
+from paramserver.client.selection import ElementSelection
 from paramserver.client.versions import read_held_step
 from paramserver.errors import DeadlineExceeded, Fenced
 from paramserver.shard.messages import (
@@ -139,7 +139,7 @@ async def after_clean_restart(router: Router, seen: int) -> Router | None:
 
 
 async def read_version(
-    router: Router, minimum: int, timeout: float, selection: Selection | None
+    router: Router, minimum: int, timeout: float, selection: ElementSelection | None
 ) -> tuple[int, Floats] | None:
     """Pull the newest version, as soon as its number is at least ``minimum``.
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import aligned
-from paramserver.client.selection import Selection
+from paramserver.client.selection import ElementSelection
 from paramserver.config import TableSpec
 from paramserver.shard import ArrayPool
 from paramserver.shard.messages import PushReply, Ranges, SliceVersion
@@ -34,7 +34,10 @@ class PulledTable:
     """
 
     def __init__(
-        self, spec: TableSpec, selection: Selection | None = None, pool: ArrayPool | None = None
+        self,
+        spec: TableSpec,
+        selection: ElementSelection | None = None,
+        pool: ArrayPool | None = None,
     ) -> None:
         slices = spec.slices
         self.selection = selection

@@ -12,7 +12,7 @@ from paramserver.base import Floats
 from paramserver.shard.messages import Ranges
 
 
-class Selection:
+class ElementSelection:
     """Some ranges of a table's elements. Their values are *packed*: one range follows the other.
 
     Args:
@@ -72,7 +72,7 @@ class Gradient:
 
     __slots__ = ("_ends", "pieces", "selection")
 
-    def __init__(self, pieces: list[Floats], selection: Selection | None = None) -> None:
+    def __init__(self, pieces: list[Floats], selection: ElementSelection | None = None) -> None:
         self.pieces = pieces
         self.selection = selection
         self._ends = [*accumulate(map(len, pieces))] if len(pieces) > 1 else None

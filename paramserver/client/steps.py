@@ -19,7 +19,7 @@ from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span, gather_or
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.client.rows import RowPayload
-from paramserver.client.selection import Selection
+from paramserver.client.selection import ElementSelection
 from paramserver.cluster import TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
 from paramserver.coordination import Member
@@ -168,7 +168,7 @@ class StepPush:
         learning_rate: float | None = None,
         rows_checked: bool = False,
         remote: Remote | None = None,
-        selection: Selection | None = None,
+        selection: ElementSelection | None = None,
     ) -> None:
         self._selection = selection
         self._learning_rate = learning_rate

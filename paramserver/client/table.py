@@ -17,7 +17,7 @@ from paramserver.base import Floats, PeerId, Span, aligned, call_in_thread
 from paramserver.client.checkpoints import request_checkpoint
 from paramserver.client.deltas.drift import Distances, DriftControl
 from paramserver.client.deltas.stream import DEFAULT_MAX_STEPS, DeltaStream, takes_deltas
-from paramserver.client.layout import Layout, Wanted
+from paramserver.client.layout import TableLayout, Wanted
 from paramserver.client.packing import pack
 from paramserver.client.publishing import VersionWriter, after_clean_restart, read_version
 from paramserver.client.pulls import pull_into, pull_slices
@@ -26,7 +26,7 @@ from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
-from paramserver.client.selection import Gradient, Selection
+from paramserver.client.selection import ElementSelection, Gradient
 from paramserver.client.shadows import ShadowClient
 from paramserver.client.steps import PartialSum, StepPush
 from paramserver.client.values import NamedTuples, check_integer, check_number, flatten
@@ -140,8 +140,8 @@ class TableClient:
         return self._versioned_spec or self.router.entry.spec
 
     @cached_property
-    def _layout(self) -> Layout:
-        return Layout(self.name, self._spec, self.named_tuples)
+    def _layout(self) -> TableLayout:
+        return TableLayout(self.name, self._spec, self.named_tuples)
 
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
@@ -730,8 +730,12 @@ class TableClient:
             )
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
-        if gradient is None and not examples:
-            gradient = Gradient([aligned(0)], Selection(()))
+        if gradient is None:
+            if examples:
+                raise UserError(
+                    f"a microbatch of table {self.name!r} without a gradient needs examples=0"
+                )
+            gradient = Gradient([aligned(0)], ElementSelection(()))
         values = self._layout.gather(gradient)
         sums = [PartialSum(Span(microbatch, microbatch + 1), examples, values.joined(), rows=rows)]
         push = StepPush(

@@ -137,6 +137,7 @@ def test_bad_parts_are_refused_by_name(create: Any) -> None:
     for gradient, text in [
         ({"layers": [np.ones(3)]}, r"no 'layers\[0\]' of shape \[3\]"),  # the list has shifted
         ({"haed.w": [1]}, r"no 'haed\.w'"),
+        ({"haed.w": np.ones(1)}, r"no array named 'haed\.w': it has"),
         ({"head.w": [1, 2]}, r"'head\.w' of shape \[1\], not \[2\]"),
         ({"head.w": "1"}, r"numbers for 'head\.w', not str"),
         ({"layers": [None, [1, 1, 1]], "layers[1]": [1, 1, 1]}, "expects"),

@@ -80,7 +80,8 @@ def test_a_state_dict_with_batch_norm_is_refused_with_a_line_that_works(optimize
                 client.create_table("w", state, optimizer=optimizer)
             assert ("statistics=" in str(caught.value)) == (optimizer is None)
         client.create_table("published", model.state_dict(), versioned=True)
-        parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
+        parameters = dict(model.named_parameters())
+        buffers = dict(model.named_buffers())
         table = client.create_table("w", parameters, statistics=buffers)
         with table.stream_deltas((parameters, buffers), max_steps=2) as stream:
             for _ in range(9):

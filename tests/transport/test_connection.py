@@ -374,9 +374,11 @@ async def test_network_counts_the_frames_and_bytes_that_it_sends(size: int) -> N
     actual = [replace(client.traffic), replace(server.traffic)]
     await channel.close()
     await listener.close(1.0)
-    for traffic, message, body in zip(expected, (Query("x"), reply), (size, 0), strict=True):
-        traffic.frames += 1
-        traffic.bytes += HEADER_SIZE + len(encode(message)[1]) + body
+    for sender, (message, body) in enumerate([(Query("x"), size), (reply, 0)]):
+        length = HEADER_SIZE + len(encode(message)[1]) + body
+        expected[sender].frames += 1
+        expected[sender].bytes += length
+        expected[1 - sender].received += length
     assert actual == expected
 
 

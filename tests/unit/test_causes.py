@@ -45,6 +45,7 @@ FOREIGN_TEXT = {
     "nodes/frameworks/runtime/torchrun.py": "Python",
     "paramserver/launch/managers/kubernetes/statuses.py": "Kubernetes",
     "paramserver/launch/managers/ray/launcher.py": "Ray",
+    "paramserver/launch/managers/slurm/jobs.py": "Slurm",
     "paramserver/launch/managers/spark/launcher.py": "Spark",
 }
 """The files that have to read the messages of other software, each with its name."""

@@ -25,7 +25,7 @@ from paramserver.monitor.status.document import (
 from paramserver.monitor.status.messages import GetLocalStatus, LocalStatus
 from paramserver.monitor.status.overview import Ending, RunFacts, summarize_run
 from paramserver.monitor.status.request_meter import RequestMeter
-from paramserver.monitor.status.survey import Answers, Survey
+from paramserver.monitor.status.survey import Answers, PeerSurvey
 from paramserver.monitor.status.text import summarize
 from paramserver.rpc import ConnectionPool, Request, Response, Traffic, collect_handlers, handles
 from paramserver.scheduler import EndedRun
@@ -61,7 +61,7 @@ class StatusBuilder:
         traffic: Counts the frames and bytes that the peer exchanges with other processes.
         meter: Times the requests that the peer serves.
         replication: The peer's replication counters; None if it is not a shard.
-        pool: Connections for the `Survey`.
+        pool: Connections for the `PeerSurvey`.
 
     Attributes:
         handlers: The request handlers by message type.
@@ -80,7 +80,7 @@ class StatusBuilder:
         self._started = time.monotonic()
         self.coordinator: Coordinator | None = None
         self.driven_run: Callable[[], RunFacts] | None = None
-        self._survey = Survey(self.peer.me, self.pool)
+        self._survey = PeerSurvey(self.peer.me, self.pool)
         self.handlers = collect_handlers(self)
 
     @handles(GetHealth)

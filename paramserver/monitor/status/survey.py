@@ -41,7 +41,7 @@ class Answers:
     last_run: RunDocument | None = None
 
 
-class Survey:
+class PeerSurvey:
     """Collects `Answers` on demand.
 
     Args:

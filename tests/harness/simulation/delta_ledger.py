@@ -150,9 +150,9 @@ class Ledger:
         def mixed_divisor(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> Divisor:
             return divisor_of(table, replace(message, workers=_workers_of(message)), slice_, pulled)
 
-        def on_publish(slice_: Slice, array: Floats, *, bounded: bool) -> None:
+        def on_publish(slice_: Slice, array: Floats, **options: bool) -> None:
             self._before[slice_] = slice_.weights.array.copy()
-            publish(slice_, array, bounded=bounded)
+            publish(slice_, array, **options)
 
         def on_applied(table: ShardTable, message: Push, slices: Collection[Slice]) -> None:
             if table.name == self._spec.table_name:

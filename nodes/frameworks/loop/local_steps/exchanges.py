@@ -95,7 +95,7 @@ class Stretch:
         return max(self.own_examples / max(self.all_examples, 1), IDLE_WEIGHT)
 
 
-class Exchanges:
+class StreamExchanges:
     """One worker's exchanges, and what the workers have agreed on in them.
 
     Attributes:

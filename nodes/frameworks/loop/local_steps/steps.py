@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 
 from nodes.frameworks.loop.checks.drift import differing
 from nodes.frameworks.loop.local_steps.agreement import ModelReplica
-from nodes.frameworks.loop.local_steps.exchanges import Exchanges, Stretch
+from nodes.frameworks.loop.local_steps.exchanges import StreamExchanges, Stretch
 from nodes.frameworks.loop.local_steps.stream import WeightStream
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.kind import StepKind
@@ -46,7 +46,7 @@ class LocalSgd(StepKind):
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._script = context.script
-        self.exchanges = Exchanges(context)
+        self.exchanges = StreamExchanges(context)
         self.stretch: Stretch | None = None
         self.work = 0, 0.0
         self._members = set[str]()  # the workers that have the same schedule

@@ -12,7 +12,7 @@ from nodes.frameworks.state import Framework, encode
 from paramserver.base import to_scalar
 
 
-class Record(NamedTuple):
+class MicrobatchRecord(NamedTuple):
     """The results of a `Microbatch`.
 
     ``tree`` is from `Gradients.stop`. ``output`` is encoded, or empty for None. The last record of each
@@ -36,7 +36,7 @@ class Computed(NamedTuple):
     """The ``total`` of some microbatches' gradients, and their ``records`` in order."""
 
     total: Total
-    records: Sequence[Record]
+    records: Sequence[MicrobatchRecord]
 
     @property
     def norms(self) -> list[GradientNorm]:
@@ -44,7 +44,7 @@ class Computed(NamedTuple):
         return [GradientNorm(*record.norm) for record in self.records if record.norm]
 
     @property
-    def with_losses(self) -> Sequence[Record]:
+    def with_losses(self) -> Sequence[MicrobatchRecord]:
         """The records of the microbatches that had a loss, or all records if none had one."""
         return [record for record in self.records if record.calls] or self.records
 
@@ -54,7 +54,7 @@ class Computed(NamedTuple):
         return any(record.is_sum for record in self.records)
 
 
-def record_of(done: Microbatch, tree: Any, framework: Framework) -> Record:
+def record_of(done: Microbatch, tree: Any, framework: Framework) -> MicrobatchRecord:
     """Read the results of a microbatch from its device."""
     output = b""
     if done.output is not None:
@@ -67,7 +67,7 @@ def record_of(done: Microbatch, tree: Any, framework: Framework) -> Record:
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     # Reading the loss waits for the device, without which a worker's speed could not be measured.
-    return Record(
+    return MicrobatchRecord(
         weight,
         float(done.means),
         float(done.sums),

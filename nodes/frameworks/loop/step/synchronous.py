@@ -19,7 +19,7 @@ from nodes.frameworks.loop.checks.drift import is_due
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.kind import StepKind
 from nodes.frameworks.loop.step.microbatch_loop import MicrobatchLoop
-from nodes.frameworks.loop.step.records import Computed, Record
+from nodes.frameworks.loop.step.records import Computed, MicrobatchRecord
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span
 from paramserver.shard import all_finite
@@ -98,7 +98,7 @@ class SynchronousLoop(MicrobatchLoop):
         if examples and not compare_examples(context, examples):
             return None  # a worker with other data has left, and its gradient must not count
         parts = (decode(part, self._script.framework) for part in total.parts)
-        computed = Computed(total, [Record(*one) for part in parts for one in part])
+        computed = Computed(total, [MicrobatchRecord(*one) for part in parts for one in part])
         if self._drops_shortcut(computed):
             return None
         if context.steps_alone or self._gradients.expects_overflow or self._is_finite(total):

@@ -98,7 +98,8 @@ class RestoringShard:
     async def load(self) -> None:
         calls = StorageCalls(self._storage, 60.0)
         applier = SimpleNamespace(published=Notifier())
-        parts: Any = self._store, applier, None, calls, None
+        view = SimpleNamespace(map=SimpleNamespace(tables={"t": SimpleNamespace(layout=None)}))
+        parts: Any = self._store, applier, view, calls, None
         try:
             await SliceLoader(*parts, 60.0)._load(self._table, self._stored)
         finally:
