@@ -488,9 +488,11 @@ class Client:
 
 
 def _with_default_rate(kind: type[Optimizer | SparseOptimizer], optimizer: object) -> object:
-    """Give an optimizer's name, or a dict of its settings, the rate that ``kind(...)`` would choose."""
+    """Give an optimizer, its name or a dict of its settings the default rate of ``kind(...)``."""
     if isinstance(optimizer, str) and kind is SparseOptimizer:
         optimizer = {"name": optimizer}
+    if isinstance(optimizer, kind) and not _has_rate(optimizer):  # as from `model_validate`
+        optimizer = optimizer.model_dump(exclude_unset=True)
     return kind.with_default_rate(optimizer) if isinstance(optimizer, dict) else optimizer
 
 

@@ -9,7 +9,7 @@ import re
 from paramserver.client.values import Arrays
 from paramserver.errors import UserError
 
-_NAMES = re.compile(r"\b(running_var|moving_variance|batch_stats)\b")
+_NAMES = re.compile(r"running_var\b|moving_variance\b|\bbatch_stats\b")
 """What PyTorch, Keras and Flax call them."""
 
 
@@ -24,7 +24,7 @@ def _find_variance(arrays: Arrays) -> str | None:
         return named
     for triple in zip(paths, paths[1:], paths[2:], strict=False):
         mean, variance, counter = (arrays[path] for path in triple)
-        is_counter = counter.ndim == 0 and counter.dtype.kind == "i"
+        is_counter = triple[2].endswith("]") and counter.ndim == 0 and counter.dtype.kind == "i"
         if is_counter and mean.ndim == 1 and mean.shape == variance.shape and variance.all():
             return triple[1]
     return None

@@ -88,6 +88,8 @@ class TableClient:
         self._results = ArrayPool(capacity=1)
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
+        self._origin: list[int] | None = None
+        """Those from which the next delta is trained: of the last whole pull, or else the first one."""
         self._step: int | None = None
         self._workers = 1.0  # see `_count_workers`
         self._delta_bases: dict[int, int] = {}
@@ -225,7 +227,7 @@ class TableClient:
         spec = self._layout.spec
         versions: list[int] = buffer.versions.tolist()
         if slices is None:
-            self._pulled = versions
+            self._pulled = self._origin = versions
             self._step = min(buffer.steps.tolist())
         else:
             self._record_some(
@@ -240,6 +242,7 @@ class TableClient:
         # Every push updates every slice, so the slices that were not read are at about the same count.
         oldest = min(versions.values())
         self._pulled = [versions.get(index, oldest) for index in range(self.router.entry.slices)]
+        self._origin = self._origin or self._pulled
         self._step = step
 
     async def pull_into(
@@ -424,7 +427,7 @@ class TableClient:
         )
         initialized = sum(reply.initialized for reply in replies)
         if initialized:  # this handle knows the first version without a pull
-            self._pulled = [0] * self.router.entry.slices
+            self._pulled = self._origin = [0] * self.router.entry.slices
         return initialized
 
     async def push(
@@ -562,7 +565,8 @@ class TableClient:
         if compress and self._spec.compression is not None and self.has_remote_replica:
             async with self._encoding:
                 body = await call_in_thread(self._delta_feedback.encode, values)
-        result = await self.push_checked(body, is_delta=True)
+        result = await self.push_checked(body, is_delta=True, computed_from=self._origin)
+        self._origin = None
         if (norm := self.drift_control.norm) is not None:
             # The call knows neither the news nor the steps. A delta's own length bounds its drift.
             moved = euclidean_norm(values[: self._spec.size - self._spec.state])

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
-from paramserver.shard.dense.deltas import Round
+from paramserver.shard.dense.deltas import MAX_ROUNDS, Round
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.messages import Skips, StepRate
@@ -202,7 +202,7 @@ class Slice(SliceState):
         retained_steps: The number of previous BSP steps whose weights are kept.
         held: The steps that pulls in progress need; see `hold`.
         shadows: With compression, the weights that the workers hold.
-        round: The newest round of clients' deltas.
+        rounds: The rounds of clients' deltas by `Round.pulled`, the most recently joined last.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
         on_publish: The checkpoints in progress subscribe here, to be called after each update.
@@ -232,7 +232,7 @@ class Slice(SliceState):
         self.retained_steps = 1
         self.held: dict[int, HeldStep] = {}
         self.shadows: SliceShadows | None = None
-        self.round: Round | None = None
+        self.rounds: dict[int, Round] = {}
         self.bounded = False
         self.on_publish: list[Callable[[Slice], None]] = []
         self._buffers = buffers
@@ -314,6 +314,13 @@ class Slice(SliceState):
             self.trim_rows(0)
         for subscriber in self.on_publish:
             subscriber(self)
+
+    def keep_round(self, joined: Round) -> None:
+        """Keep a round that a delta has just joined, and forget the one that has waited longest."""
+        self.rounds.pop(joined.pulled, None)
+        self.rounds[joined.pulled] = joined
+        if len(self.rounds) > MAX_ROUNDS:
+            del self.rounds[next(iter(self.rounds))]
 
     def overwrite(self, array: Floats) -> None:
         """Replace the weights that an unfinished publication has left in a versioned table's slice.

@@ -232,6 +232,22 @@ async def test_a_round_of_tasks_moves_the_table_by_their_mean(hosts: int) -> Non
             assert await tasks[0].pull() == pytest.approx((count + 1) / 2, abs=0.05)  # int4
 
 
+async def test_a_named_pull_does_not_make_a_delta_look_fresh(client: Client) -> None:
+    initial = {"mu": np.zeros(2), "sigma": np.ones(2), "step": 0}  # which are no statistics
+    tasks = [await client.create_table("w", initial, exist_ok=True) for _ in range(4)]
+    for task in tasks:
+        await task.pull()
+    for task in tasks:
+        await task.pull("step")
+        await task.push_delta({"mu": np.ones(2), "sigma": np.zeros(2), "step": 0})
+    assert (await tasks[0].pull())["mu"].tolist() == [1, 1]
+
+
+async def test_a_validated_optimizer_gets_its_default_rate(client: Client) -> None:
+    table = await create(client, optimizer=paramserver.Optimizer.model_validate({"name": "adam"}))
+    assert await table.push_pull(ZEROS + 1) == pytest.approx(-0.001, rel=1e-3)
+
+
 @pytest.mark.parametrize(
     "value",
     [

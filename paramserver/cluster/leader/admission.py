@@ -212,7 +212,9 @@ def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     entry = cluster_map.tables[name]
     is_run = cluster_map.run_of(name) is not None
     size = shadow_bytes(entry.spec) if is_run else 0
-    size += checkpoint_bytes(entry.spec) if is_run or entry.storage is not None else 0
+    # A new table gets its `TableEntry.storage` only once it is admitted.
+    is_durable = entry.storage is not None or any(peer.storage for peer in view.present.values())
+    size += checkpoint_bytes(entry.spec) if is_run or is_durable else 0
     if len({peer.host for peer in view.present.values() if peer.roles}) > 1:
         size += gradient_bytes(entry.spec, len({block.chain[0] for block in entry.blocks}))
     return size

@@ -399,7 +399,7 @@ class Connection(FrameStream):
         if self._shm_reader is None or frame.sink is None:
             raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
         body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
-        self._traffic.received += sum(map(len, body.views))
+        self._traffic.received += sum(map(len, body.views)) - frame.header.body  # not its address
         if not frame.header.flags & _REPLY:
             return body
         sink = self._pending.choose_sink(frame.header, sum(map(len, body.views)), self.remote.name)

@@ -26,7 +26,7 @@ add up their deltas to 1 + 1/2 + ... + 1/N times their mean.
 A client's short task knows neither N nor a previous delta, so its divisor does count from its pull.
 Instead, the deltas of one pull form a `Round`, of which the slice keeps a running mean: the k-th delta
 replaces a k-th of what the round has added. For example, three tasks push 6, 0 and 9. The slice adds 6,
-(0 - 6) / 2 and (9 - 3) / 3, which is 5 in all. Only the primary keeps a round, and only the newest.
+(0 - 6) / 2 and (9 - 3) / 3, which is 5 in all. Only the primary keeps the rounds.
 
 For non-trainable state, such as a running variance, a delta carries the new values. The slice moves the
 same fraction of the way to them, so the result lies between two valid values. Only a slice's first
@@ -40,6 +40,9 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base import Floats
+
+MAX_ROUNDS = 2
+"""The rounds that a slice keeps. Each takes a copy of it. With one, a late task would end a round."""
 
 
 class Divisor(NamedTuple):

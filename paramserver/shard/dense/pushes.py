@@ -279,12 +279,11 @@ class SequencedPush(Work):
         """Return the operations that make a task's delta a part of its round's mean."""
         slice_ = change.slice
         divisor, pulled = self._divisors[slice_]
-        earlier = slice_.round
-        if pulled is None or (earlier is not None and earlier.pulled > pulled):
+        if pulled is None:
             return []
         added = self.table.buffers.empty(slice_.size)[: self.table.trainable_size(slice_)]
         self._rounds[slice_] = Round(pulled, added)
-        if earlier is None or earlier.pulled < pulled:
+        if (earlier := slice_.rounds.get(pulled)) is None:
             earlier = Round(pulled, np.broadcast_to(np.float32(0), added.shape))
         else:
             self._payloads.pop(slice_, None)  # a backup lacks the round, and so gets the weights
@@ -297,7 +296,8 @@ class SequencedPush(Work):
         slice_ = change.slice
         earlier = slice_.last_update
         change.publish(bounded=bounded)
-        slice_.round = self._rounds.get(slice_, slice_.round)
+        if slice_ in self._rounds:
+            slice_.keep_round(self._rounds[slice_])
         if slice_ in self._payloads:
             applied = AppliedDelta(self._divisors[slice_].value)
             update = DeltaUpdates([applied], self._checksums[slice_].result)

@@ -110,7 +110,7 @@ class Ledger:
         self._histories: dict[tuple[int, int, bytes], History] = {}  # by slice, update and weights
         self._newest: dict[tuple[int, bytes], History] = {}  # by slice and weights
         self._before: dict[Slice, Floats] = {}
-        self._rounds: dict[Slice, tuple[int, Floats]] = {}  # the pull, and what its deltas added
+        self._rounds: dict[Slice, dict[int, Floats]] = {}  # what the deltas of a pull have added
         self._epochs_before: dict[tuple[int, int], int] = {}  # by attempt and pass of evaluation
         for index, span in enumerate(self._spans):
             initial = np.full(span.stop - span.start, INITIAL_WEIGHT, np.float32)
@@ -218,12 +218,12 @@ class Ledger:
         counted = max(math.ceil((slice_.n - since) / message.length), 1)
         divisor = max(counted, floor)
         change = delta.sent / divisor
-        newest, added = self._rounds.get(slice_, (-1, 0 * change))
-        if not floor and since == pulled >= newest:
-            self._events["deltas that joined a round"] += pulled == newest
-            added = added * (pulled == newest)
+        if not floor and since == pulled:
+            rounds = self._rounds.get(slice_, {})
+            self._events["deltas that joined a round"] += pulled in rounds
+            added = rounds.pop(pulled, 0 * change)
             change = (delta.sent - added) / divisor
-            self._rounds[slice_] = pulled, added + change
+            self._rounds[slice_] = dict([*rounds.items()][-1:]) | {pulled: added + change}
         if push in history.pushes:
             self._fail(f"{slice_} applied {push} twice")
         if message.workers < 1:

@@ -135,6 +135,8 @@ def test_a_table_must_fit_in_each_shard_beside_the_others() -> None:
     with pytest.raises(ShardFull, match=r"'t'.* memory on a .*cluster.shard_memory"):
         added(view, "t", adam)
     added(replace(view, replicas=1, present=cluster(30 * MIB).present), "t", adam)
+    with pytest.raises(ShardFull):  # for its own checkpoint
+        added(replace(view, replicas=1, present=cluster(25 * MIB).present), "t", adam)
     view = added(added(view, "one", sgd), "two", sgd)
     with pytest.raises(ShardFull):
         added(view, "three", sgd)

@@ -121,6 +121,14 @@ def test_a_round_takes_nothing_back_from_other_pushes() -> None:
     assert (weights(shard) == 65.25).all()
 
 
+def test_a_round_outlasts_the_tasks_that_begin_during_it() -> None:
+    shard = FakeShard()
+    for task in range(5):
+        assert moved_by(shard, f"early{task}", 0) == (task == 0)
+        moved_by(shard, f"late{task}", shard.slices[0].n)
+    assert all(len(slice_.rounds) == 2 for slice_ in shard.slices)
+
+
 def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
     shard = FakeShard()
     assert [moved_by(shard, f"t{index}", index) for index in range(50)] == [1] * 50
