@@ -8,6 +8,6 @@ from paramserver.base import check_nodes_package
 check_nodes_package()
 
 from nodes.frameworks.adapters.transformers import prepare  # noqa: E402
-from nodes.frameworks.runtime.setup import host_first  # noqa: E402
+from nodes.frameworks.worker.setup import host_first  # noqa: E402
 
 __all__ = ["host_first", "prepare"]

@@ -8,7 +8,7 @@ Every worker executes the whole script, with its own optimizer, and the shards a
 - `data` draws and splits the batches, and `state` saves and restores what a script has changed.
 - `group` is the interface between a script's loop and the other workers.
 - `member` is a worker's side of the protocol that adds the gradients.
-- `runtime` executes the script in a worker's process, and connects it to a peer.
+- `worker` executes the script in a worker's process, and connects it to a peer.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
 - `project` sends the user's files to the workers, and returns what the main worker writes.
 - `check` rehearses failures in short runs, for `paramserver check`.
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
     from nodes.frameworks.project.receiver import FileReceiver
-    from nodes.frameworks.runtime.membership import find_membership
-    from nodes.frameworks.runtime.parent import fork_worker
-    from nodes.frameworks.runtime.process import run_script
-    from nodes.frameworks.runtime.project import WorkerProject
-    from nodes.frameworks.runtime.restart import Restarter
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model
+    from nodes.frameworks.worker.membership import find_membership
+    from nodes.frameworks.worker.parent import fork_worker
+    from nodes.frameworks.worker.process import run_script
+    from nodes.frameworks.worker.project import WorkerProject
+    from nodes.frameworks.worker.restart import Restarter
 else:
     __getattr__ = lazy_exports(__name__)

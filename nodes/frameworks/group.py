@@ -4,7 +4,7 @@ Every worker executes the whole script, and so makes the same sequence of *colle
 collective, the workers share the computation of some numbered parts, such as the microbatches of a
 step. Each worker then receives the sum of the parts' arrays, and every part's bytes.
 
-`nodes.frameworks.runtime` implements `Group` for a run on a cluster. `LocalGroup` implements it for a
+`nodes.frameworks.worker` implements `Group` for a run on a cluster. `LocalGroup` implements it for a
 script that was started with plain ``python``. All methods block, and only the script's thread calls
 them.
 """

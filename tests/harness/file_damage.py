@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 
 from paramserver.checkpoint.storage.directory import Directory
@@ -9,7 +10,8 @@ from paramserver.checkpoint.storage.directory import Directory
 
 def flip(content: bytes) -> bytes:
     """Flip one bit, if possible of a digit, which leaves JSON valid. An empty file gets a byte."""
-    digits = [at for at, byte in enumerate(content) if chr(byte) in "23456789"]
+    # The last digits of a float may not change its value, which is what a checksum covers.
+    digits = [found.start() for found in re.finditer(rb"(?<![0-9.])[2-9]", content)]
     at = digits[len(digits) // 2] if digits else len(content) // 2
     return content[:at] + bytes([(content or b"0")[at] ^ 1]) + content[at + 1 :]
 

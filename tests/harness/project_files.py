@@ -18,8 +18,8 @@ from nodes.frameworks.project.messages import PROJECT_STORE, MainWorkerTerm, Ret
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.project.snapshot import ProjectSnapshot
-from nodes.frameworks.runtime.link import DriverConnection
 from nodes.frameworks.settings import ProjectConfig, ScriptConfig
+from nodes.frameworks.worker.link import DriverConnection
 from paramserver.config import ClusterConfig
 from paramserver.errors import Fenced
 from paramserver.files import Cache, FileServer

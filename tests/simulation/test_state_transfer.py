@@ -18,9 +18,9 @@ import pytest
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.member.interface import SavedState, StateKey
 from nodes.frameworks.messages import CommitState, RegisterState, ScriptSetup
-from nodes.frameworks.runtime.link import DriverLink
-from nodes.frameworks.runtime.states import WorkerFiles, WorkerStore
 from nodes.frameworks.state_files import STATE_STORE
+from nodes.frameworks.worker.link import DriverLink
+from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, WrongAttempt
 from paramserver.files.messages import BlobRange, ReadBlobs, WriteBlobs, split_body
 from paramserver.rpc import collect_handlers

@@ -104,7 +104,7 @@ import sys
 import nodes.cli.run, nodes.frameworks.driver.session
 assert "paramserver.peer.peer" not in sys.modules, "the driver would start its peers late"
 import nodes.cli.worker, nodes.frameworks.check.group, nodes.frameworks.loop
-import nodes.frameworks.runtime.parent, nodes.frameworks.runtime.process
+import nodes.frameworks.worker.parent, nodes.frameworks.worker.process
 print(*sys.modules)
 """
 UNNEEDED_BY_SCRIPTS = {

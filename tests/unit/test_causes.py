@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.frameworks.runtime.process import describe_end
+from nodes.frameworks.worker.process import describe_end
 from paramserver.base import INSTALL_ROOT
 from paramserver.errors import (
     Diverged,
@@ -42,7 +42,7 @@ FOREIGN_TEXT = {
     "kernels/paramserver_kernels/device/device.py": "pyopencl",
     "nodes/frameworks/memory.py": "PyTorch and JAX",
     "nodes/frameworks/project/copy.py": "the user's script",
-    "nodes/frameworks/runtime/torchrun.py": "Python",
+    "nodes/frameworks/worker/torchrun.py": "Python",
     "paramserver/launch/managers/kubernetes/statuses.py": "Kubernetes",
     "paramserver/launch/managers/ray/launcher.py": "Ray",
     "paramserver/launch/managers/slurm/jobs.py": "Slurm",

@@ -23,11 +23,11 @@ from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop import AdapterOptions, Batch
 from nodes.frameworks.loop.run import IsMain, Iterations
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.runtime import host_first
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.torch.run import TorchRun
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
+from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
 
 _PORT_THE_LOOP = (

@@ -21,9 +21,9 @@ from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Kind, Rehearsal
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState, StepSummary
 from nodes.frameworks.messages import ReportScript, ScriptDirective
-from nodes.frameworks.runtime.cluster_group import ClusterGroup
-from nodes.frameworks.runtime.peer import WorkerPeer
 from nodes.frameworks.state import ScriptState, suspects
+from nodes.frameworks.worker.cluster_group import ClusterGroup
+from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.errors import NotReady, UserError
 
 log = logging.getLogger(__name__)

@@ -19,8 +19,8 @@ from nodes.frameworks.loop import (
     check_sizes,
 )
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.runtime.torchrun import refuse_ranks
 from nodes.frameworks.state import contents
+from nodes.frameworks.worker.torchrun import refuse_ranks
 from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(

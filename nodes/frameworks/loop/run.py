@@ -32,9 +32,9 @@ from nodes.frameworks.loop.step.kind import StepKind
 from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.loop.step.synchronous import SynchronousLoop, SynchronousSteps
-from nodes.frameworks.runtime.torchrun import launched_ranks, refuse_ranks
 from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state import Placement
+from nodes.frameworks.worker.torchrun import launched_ranks, refuse_ranks
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import UserError

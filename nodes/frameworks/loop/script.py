@@ -39,7 +39,6 @@ from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedB
 from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.loop.workers import NEWCOMER, WorkerExchange
 from nodes.frameworks.messages import SizeLimit
-from nodes.frameworks.runtime import current_group
 from nodes.frameworks.state import (
     Framework,
     Generators,
@@ -51,6 +50,7 @@ from nodes.frameworks.state import (
     suspects,
 )
 from nodes.frameworks.state.frozen import FrozenBase
+from nodes.frameworks.worker import current_group
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)

@@ -20,9 +20,9 @@ from nodes.frameworks.loop import (
 )
 from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.step.context import StepContext
-from nodes.frameworks.runtime.torchrun import refuse_ranks
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.learning_rates import restore_rates
+from nodes.frameworks.worker.torchrun import refuse_ranks
 from paramserver.errors import UserError
 
 

@@ -25,9 +25,9 @@ import torch
 from torch import nn
 
 from nodes.frameworks.check.report import MEASUREMENTS_FILE, TOLERANCES, describe_errors
-from nodes.frameworks.runtime import setup
 from nodes.frameworks.torch.backend import device_name
 from nodes.frameworks.torch.run import TorchRun, prepare
+from nodes.frameworks.worker import setup
 
 STEPS = 12
 POLL_INTERVAL = 0.5

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
-from nodes.frameworks.runtime import host_first
+from nodes.frameworks.worker import host_first
 from paramserver.base.arrays import Floats
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 

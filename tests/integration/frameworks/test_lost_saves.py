@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from nodes.frameworks.project.lost_saves import SaveMarker, find_cut_off
-from nodes.frameworks.runtime.setup import _SetUpTorch
+from nodes.frameworks.worker.setup import _SetUpTorch
 
 
 def test_the_marker_learns_of_torch_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 import paramserver.torch
-from nodes.frameworks.runtime.stalls import is_compiling
 from nodes.frameworks.torch import internals
 from nodes.frameworks.versions import warn_if_untested
+from nodes.frameworks.worker.stalls import is_compiling
 from tests.harness.scripts import new_script
 
 

@@ -14,7 +14,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 import paramserver.torch
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop import AdapterOptions
-from nodes.frameworks.runtime.process import describe_end
+from nodes.frameworks.worker.process import describe_end
 from paramserver.errors import UserError
 from tests.harness.process import ROOT, environment
 from tests.harness.scripts import PATIENCE

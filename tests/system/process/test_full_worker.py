@@ -9,7 +9,7 @@ from tests.harness.numpy_scripts.runs import start
 SCRIPT = """
 import errno, pathlib, sys, time
 import numpy as np
-from nodes.frameworks.runtime.states import WorkerFiles
+from nodes.frameworks.worker.states import WorkerFiles
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
 name = sys.orig_argv[sys.orig_argv.index("--name") + 1]

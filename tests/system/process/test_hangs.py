@@ -24,7 +24,7 @@ if "worker" in sys.orig_argv:
 """
 FORKS_AND_FREEZES = """
 import ctypes, os, sys
-from nodes.frameworks.runtime import stalls
+from nodes.frameworks.worker import stalls
 
 stalls.POLL_INTERVAL = 0.1
 limit = 60

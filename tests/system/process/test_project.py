@@ -118,7 +118,7 @@ from pathlib import Path
 
 import numpy as np
 
-from nodes.frameworks.runtime.setup import current_group
+from nodes.frameworks.worker.setup import current_group
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
 if current_group().claim_main():  # as accelerate does before prepare()

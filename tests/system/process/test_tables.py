@@ -53,6 +53,9 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
             "target_replicas": 2,
             "checkpoint_age": None,
             "peers": [{"name": "shard", "address": address, "slices": 1, "backups": 0}],
+            "local_slices": 0,
+            **dict.fromkeys(["updates", "step", "applied", "duplicate", "rejected"]),
+            **dict.fromkeys(["staleness", "stopped"]),
         }
         dropped = run("paramserver", "tables", "drop", "line", *join, cwd=tmp_path)
         assert (dropped.returncode, dropped.stderr) == (0, "dropped table line\n")

@@ -8,8 +8,8 @@ from typing import Any, get_args
 import pytest
 
 from nodes.frameworks.member.member import ScriptMember
-from nodes.frameworks.runtime import peer as worker_peer
-from nodes.frameworks.runtime.process import _Process
+from nodes.frameworks.worker import peer as worker_peer
+from nodes.frameworks.worker.process import _Process
 from paramserver.checkpoint import load_latest
 from paramserver.rpc import ConnectionPool
 from paramserver.scheduler.messages import AwaitPlan

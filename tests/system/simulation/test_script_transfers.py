@@ -10,8 +10,8 @@ import pytest
 
 from nodes.frameworks.member.interface import SavedState
 from nodes.frameworks.member.member import ScriptMember
-from nodes.frameworks.runtime.states import WorkerStore
 from nodes.frameworks.state_files import StateFile
+from nodes.frameworks.worker.states import WorkerStore
 from paramserver.base import PATIENCE
 from paramserver.files.messages import BlobRange, Chunks
 from tests.harness.simulation.runner import simulate_scenario

@@ -21,11 +21,11 @@ from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.fit import Fit
 from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.runtime import host_first
 from nodes.frameworks.settings import OR_SYNCHRONOUS
 from nodes.frameworks.state.trees import is_kind
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
+from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
 
 REFUSED_CALLBACKS = (

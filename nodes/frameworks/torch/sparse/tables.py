@@ -28,12 +28,12 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import Total
 from nodes.frameworks.loop import Microbatch, SubtreeAccumulator
 from nodes.frameworks.loop.script import Script
-from nodes.frameworks.runtime import current_group
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.sparse.embedding import RowModule, row_modules
 from nodes.frameworks.torch.sparse.row_sources import Lookup, RunRows, StoredRows, refuse_gradient
+from nodes.frameworks.worker import current_group
 from paramserver.base import Floats
 from paramserver.config import Ids, RowBlock, add_blocks, coalesce, distinct_keys, parse_table_spec
 from paramserver.errors import Diverged, UserError

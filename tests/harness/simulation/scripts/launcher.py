@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from nodes.frameworks.runtime.restart import Restarter
+from nodes.frameworks.worker.restart import Restarter
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import LaunchJob, PeerStatus
 from tests.harness.simulation.cluster import Cluster, Member

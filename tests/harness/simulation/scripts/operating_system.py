@@ -16,7 +16,7 @@ from tests.harness.simulation.scripts.script import export_model
 from tests.harness.simulation.scripts.threads import allocate_waiter
 from tests.harness.simulation.scripts.worker import current_worker
 
-WORKER = "nodes.frameworks.runtime"
+WORKER = "nodes.frameworks.worker"
 
 
 def _ignore(*_: object, **__: object) -> None:

@@ -36,7 +36,7 @@ Route = Literal["step", "epoch_start", "second_preview", "falls_behind"]
 ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
     ("paramserver.files.messages.CHUNK_SIZE", 32),
-    ("nodes.frameworks.runtime.cluster_group.WAKE_SIZE", 8),
+    ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("nodes.frameworks.member.layout.CHUNK_OVERHEAD", 10),
     ("nodes.frameworks.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),

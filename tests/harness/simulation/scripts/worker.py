@@ -15,14 +15,14 @@ from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ScriptIdentity
 from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import ScriptEnd
-from nodes.frameworks.runtime.cluster_group import ClusterGroup
-from nodes.frameworks.runtime.identity import UserCode
-from nodes.frameworks.runtime.membership import JoinSettings
-from nodes.frameworks.runtime.parent import FAILED_PATIENCE, _return_last_files, baseline_file
-from nodes.frameworks.runtime.peer import WorkerPeer
-from nodes.frameworks.runtime.process import _Process
-from nodes.frameworks.runtime.project import WorkerProject
-from nodes.frameworks.runtime.restart import Restarter
+from nodes.frameworks.worker.cluster_group import ClusterGroup
+from nodes.frameworks.worker.identity import UserCode
+from nodes.frameworks.worker.membership import JoinSettings
+from nodes.frameworks.worker.parent import FAILED_PATIENCE, _return_last_files, baseline_file
+from nodes.frameworks.worker.peer import WorkerPeer
+from nodes.frameworks.worker.process import _Process
+from nodes.frameworks.worker.project import WorkerProject
+from nodes.frameworks.worker.restart import Restarter
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo
@@ -122,7 +122,7 @@ class WorkerProcess:
             self._exit(self._run_script())
 
     def _run_script(self) -> int:
-        """Follow `nodes.frameworks.runtime.process.run_script`, and return the exit code."""
+        """Follow `nodes.frameworks.worker.process.run_script`, and return the exit code."""
         try:
             self.peer.start()
         except ParamserverError as error:
@@ -179,7 +179,7 @@ class WorkerProcess:
             self.launched.spawn(self._act_as_parent(code), parent)
 
     async def _act_as_parent(self, code: int) -> None:
-        """Return the script's last files, like `nodes.frameworks.runtime.parent.fork_worker`."""
+        """Return the script's last files, like `nodes.frameworks.worker.parent.fork_worker`."""
         copy = self._project.copy
         if copy is not None and baseline_file(copy, os.getpid()).exists():
             await _return_last_files(copy, self._membership, os.getpid(), FAILED_PATIENCE)

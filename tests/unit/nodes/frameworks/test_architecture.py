@@ -53,7 +53,7 @@ def test_nothing_inspects_code_or_the_interpreter() -> None:
         for module, tree in MODULES.items()
     }
     # Python has no other list of the files to flush before `exec`, which would drop their buffers.
-    allowed = {"nodes.frameworks.runtime.open_files": ["gc"]}
+    allowed = {"nodes.frameworks.worker.open_files": ["gc"]}
     assert {module: uses for module, uses in found.items() if uses} == allowed
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ScriptIdentity
-from nodes.frameworks.runtime.identity import UserCode
+from nodes.frameworks.worker.identity import UserCode
 
 
 def start(machine: Path, files: dict[str, str], *words: str) -> tuple[UserCode, ScriptIdentity]:
@@ -27,7 +27,7 @@ def start(machine: Path, files: dict[str, str], *words: str) -> tuple[UserCode, 
         modules[module.__name__] = module
     interpreter = mock.Mock(path=[str(machine / "code")], modules=modules)
     with (
-        mock.patch("nodes.frameworks.runtime.identity.sys", interpreter),
+        mock.patch("nodes.frameworks.worker.identity.sys", interpreter),
         mock.patch("tempfile.gettempdir", return_value=str(machine / "tmp")),
     ):
         code = UserCode(ScriptCommand.parse(words or ["train.py"]), machine / "code/train.py")

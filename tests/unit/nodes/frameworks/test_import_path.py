@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.frameworks.runtime import process as worker
+from nodes.frameworks.worker import process as worker
 
 
 @pytest.mark.parametrize("safe_path", [False, True])

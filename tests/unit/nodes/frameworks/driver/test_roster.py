@@ -12,8 +12,8 @@ import pytest
 from nodes.frameworks.description import Description, Digest, ScriptIdentity
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
-from nodes.frameworks.runtime.output import Output, OwnLineFormatter
 from nodes.frameworks.settings import load_script_config
+from nodes.frameworks.worker.output import Output, OwnLineFormatter
 from nodes.run.driver.peers import plan_peers
 from paramserver.errors import UserError
 from paramserver.scheduler.run_document import RunDocument

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.frameworks.driver.states import StateService, choose_holders
 from nodes.frameworks.messages import ScriptSetup, StateHolder
-from nodes.frameworks.runtime.states import WorkerFiles
+from nodes.frameworks.worker.states import WorkerFiles
 from paramserver.errors import BadMessage
 from paramserver.files import Cache
 from paramserver.rpc.wire.registry import decode, encode

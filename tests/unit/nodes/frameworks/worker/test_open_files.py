@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from nodes.frameworks.runtime.open_files import flush_open_files
+from nodes.frameworks.worker.open_files import flush_open_files
 
 
 @pytest.mark.parametrize(

@@ -22,14 +22,14 @@ from nodes.frameworks.member.role import ScriptRole
 from nodes.frameworks.memory import MemoryLimits
 from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
-from nodes.frameworks.runtime.link import DriverLink
-from nodes.frameworks.runtime.membership import JoinSettings
-from nodes.frameworks.runtime.output import Output
-from nodes.frameworks.runtime.project import WorkerProject
-from nodes.frameworks.runtime.restart import Restarter
-from nodes.frameworks.runtime.stalls import is_compiling
-from nodes.frameworks.runtime.states import WorkerFiles, WorkerStore
 from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.worker.link import DriverLink
+from nodes.frameworks.worker.membership import JoinSettings
+from nodes.frameworks.worker.output import Output
+from nodes.frameworks.worker.project import WorkerProject
+from nodes.frameworks.worker.restart import Restarter
+from nodes.frameworks.worker.stalls import is_compiling
+from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.base import POLL_INTERVAL, RootCauseTaskGroup, Stall, Watchdog, echo, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from nodes.frameworks.runtime import setup
 from nodes.frameworks.settings import load_script_config
+from nodes.frameworks.worker import setup
 from paramserver.base import Watchdog
 from paramserver.errors import NotReady, UserError
 

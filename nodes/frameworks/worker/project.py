@@ -29,8 +29,8 @@ from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.sources import SnapshotSources
-from nodes.frameworks.runtime.parent import baseline_file
 from nodes.frameworks.state import copy_location
+from nodes.frameworks.worker.parent import baseline_file
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
 from paramserver.files import Cache

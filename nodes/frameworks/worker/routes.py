@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from nodes.frameworks.messages import StateHolder
-from nodes.frameworks.runtime.link import DriverLink
+from nodes.frameworks.worker.link import DriverLink
 from paramserver.base import MAX_FAILED_TRANSFERS, cancel_and_wait
 from paramserver.errors import ParamserverError, Rejected, RequestFailed
 from paramserver.files import RoutedRequest

@@ -18,6 +18,6 @@ framework. Adding the workers' gradients is the job of `nodes.frameworks.member`
 - `output` records what the script prints.
 """
 
-from nodes.frameworks.runtime.setup import current_group, host_first
+from nodes.frameworks.worker.setup import current_group, host_first
 
 __all__ = ["current_group", "host_first"]

@@ -30,11 +30,11 @@ from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import SETUP
 from nodes.frameworks.project.lost_saves import SaveMarker
 from nodes.frameworks.project.messages import Stage
-from nodes.frameworks.runtime.erasures import Erasures
-from nodes.frameworks.runtime.identity import UserCode
-from nodes.frameworks.runtime.joining import ClusterJoining
-from nodes.frameworks.runtime.open_files import flush_open_files
-from nodes.frameworks.runtime.peer import WorkerPeer
+from nodes.frameworks.worker.erasures import Erasures
+from nodes.frameworks.worker.identity import UserCode
+from nodes.frameworks.worker.joining import ClusterJoining
+from nodes.frameworks.worker.open_files import flush_open_files
+from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.base import MIN_REPORT_INTERVAL, Floats, Span, join_first
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError

@@ -19,9 +19,9 @@ from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.lost_saves import find_cut_off
 from nodes.frameworks.project.outputs import Baseline, Outputs
-from nodes.frameworks.runtime.link import DriverConnection
-from nodes.frameworks.runtime.membership import JoinSettings
-from nodes.frameworks.runtime.restart import Restarter
+from nodes.frameworks.worker.link import DriverConnection
+from nodes.frameworks.worker.membership import JoinSettings
+from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
 from paramserver.errors import Fenced, ParamserverError, TryAgain
 from paramserver.operating_system import die_with_parent

@@ -26,18 +26,18 @@ from nodes.frameworks.memory import SAVE_MEMORY, find_memory_error
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, SETUP, ScriptEnd
 from nodes.frameworks.project.lost_saves import MARKERS, SaveMarker
 from nodes.frameworks.project.sources import compile_source
-from nodes.frameworks.runtime.cluster_group import ClusterGroup
-from nodes.frameworks.runtime.erasures import FILE_EVENTS
-from nodes.frameworks.runtime.identity import UserCode
-from nodes.frameworks.runtime.membership import JoinSettings
-from nodes.frameworks.runtime.output import OwnLineFormatter
-from nodes.frameworks.runtime.parent import marker_file
-from nodes.frameworks.runtime.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
-from nodes.frameworks.runtime.project import WorkerProject
-from nodes.frameworks.runtime.restart import Restarter
-from nodes.frameworks.runtime.setup import set_up
-from nodes.frameworks.runtime.stalls import exit_if_frozen
-from nodes.frameworks.runtime.torchrun import explain_torchrun
+from nodes.frameworks.worker.cluster_group import ClusterGroup
+from nodes.frameworks.worker.erasures import FILE_EVENTS
+from nodes.frameworks.worker.identity import UserCode
+from nodes.frameworks.worker.membership import JoinSettings
+from nodes.frameworks.worker.output import OwnLineFormatter
+from nodes.frameworks.worker.parent import marker_file
+from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
+from nodes.frameworks.worker.project import WorkerProject
+from nodes.frameworks.worker.restart import Restarter
+from nodes.frameworks.worker.setup import set_up
+from nodes.frameworks.worker.stalls import exit_if_frozen
+from nodes.frameworks.worker.torchrun import explain_torchrun
 from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo, user_frames
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.coordination import use_private_jitter
@@ -55,7 +55,7 @@ MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""
 MAX_QUOTED_CHARS = 160
 """How much of an allocator's message is quoted. It begins with the sizes."""
-TRANSFER_LOGGERS = ("nodes.frameworks.member", "nodes.frameworks.runtime.states")
+TRANSFER_LOGGERS = ("nodes.frameworks.member", "nodes.frameworks.worker.states")
 """These warn of transfers that are tried again, and not of anything in the script's result."""
 
 

@@ -28,9 +28,9 @@ from nodes.frameworks.messages import (
     StateHolder,
     StateInfo,
 )
-from nodes.frameworks.runtime.link import DriverLink
-from nodes.frameworks.runtime.routes import StateRoute
 from nodes.frameworks.state_files import STATE_STORE, StateFile, storing_state
+from nodes.frameworks.worker.link import DriverLink
+from nodes.frameworks.worker.routes import StateRoute
 from paramserver.base import (
     LONG_POLL_FRACTION,
     POLL_INTERVAL,

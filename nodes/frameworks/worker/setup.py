@@ -26,7 +26,7 @@ from nodes.frameworks.description import ADD_PREPARE
 from paramserver.errors import NotReady, UserError
 
 if TYPE_CHECKING:
-    from nodes.frameworks.runtime.cluster_group import ClusterGroup
+    from nodes.frameworks.worker.cluster_group import ClusterGroup
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.frameworks.runtime.erasures import Erasures
+from nodes.frameworks.worker.erasures import Erasures
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.frameworks.runtime.restart import Restarter
+from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import PeerId, new_identity
 from paramserver.cli import behind_tunnel, reachable_from_cluster, without_zookeeper
 from paramserver.config import (

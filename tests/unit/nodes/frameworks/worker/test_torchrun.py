@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.frameworks.runtime.process import describe_end
+from nodes.frameworks.worker.process import describe_end
 from paramserver.errors import UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
