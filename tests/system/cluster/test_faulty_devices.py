@@ -31,6 +31,8 @@ from tests.harness.faulty_devices import (
 FAULTY = "worker-1"
 EARLY = 10
 """A number of gradients that each of four workers computes long before the end of a run."""
+BSP_EARLY = 2
+"""The same in BSP, where a worker that seems slow on a busy machine soon gets no microbatch."""
 MODES: dict[str, dict[str, Any]] = {
     "bsp": {"train__microbatches": 4, "train__epochs": 3},
     "deltas": {"consistency": "asp", "train__local_steps": 10, "train__epochs": 30},
@@ -134,7 +136,7 @@ def from_on(first: int, damage: Damage = scale) -> FaultyGradients:
 @pytest.mark.parametrize(
     ("mode", "damage", "first", "keys"),
     [
-        ("bsp", scale, EARLY, {}),
+        ("bsp", scale, BSP_EARLY, {}),
         ("bsp", noise, 0, ADAM),
         ("deltas", noise, EARLY, ADAM),
         ("deltas", flip_exponent, EARLY, {}),
@@ -161,7 +163,8 @@ async def test_the_worker_is_quarantined_and_the_model_is_unharmed(
 
 
 @pytest.mark.parametrize(
-    ("mode", "damage", "first"), [("bsp", nan, EARLY), ("bsp", nan, 0), ("deltas", scale, EARLY)]
+    ("mode", "damage", "first"),
+    [("bsp", nan, BSP_EARLY), ("bsp", nan, 0), ("deltas", scale, EARLY)],
 )
 async def test_two_bad_workers_of_four_are_both_quarantined(
     tmp_path: Path, mode: str, damage: Damage, first: int
@@ -183,7 +186,7 @@ async def test_a_tie_fails_the_run_and_names_both_sides(tmp_path: Path, mode: st
 
 @pytest.mark.parametrize("mode", ["bsp", "deltas", long("gradients"), long("averaging")])
 async def test_a_transient_fault_is_corrected(tmp_path: Path, mode: str) -> None:
-    wrap = {FAULTY: FaultyGradients(scale, {EARLY})}
+    wrap = {FAULTY: FaultyGradients(scale, {BSP_EARLY if mode == "bsp" else EARLY})}
     result, weights, messages = await train_with(tmp_path, mode, wrap)
     assert_unharmed(result, weights, mode)
     (message,) = messages
