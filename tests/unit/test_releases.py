@@ -78,6 +78,7 @@ DIGESTS = {
     "449bb60f6": "36d1672a07565bc6",
     "b91319049": "8452554b40f3c501",
     "0919b2055": "4e6fd3d1fc5cef5b",
+    "0b32e4d22": "f868c0afb329c5c3",
 }
 """A hash of each release's files. Add a line for a new release, and never change one."""
 

@@ -33,6 +33,7 @@ IN_CI = {
     "0.1.0": ("dense", "sparse", "script", "tables"),
     "19f275f4c": ("dense", "diloco", "tables", "detached"),
     "b9668e58": ("hogwild", "search"),
+    "0b32e4d22": ("tensors",),
 }
 
 
