@@ -125,12 +125,12 @@ def test_reader_gets_the_statistics_of_concurrent_workers(
 ) -> None:
     torch.manual_seed(seed)
     # With features this small, the true variances are far below the initial ones, which the last
-    # assertion therefore rejects.
+    # assertion therefore rejects. After half as many steps, a part of those would still be left.
     labels = torch.tensor(rng.integers(10, size=1000))
     centers = torch.tensor(rng.normal(size=(10, 784)))
     images = (0.01 * (centers[labels] + torch.tensor(rng.normal(3, 1, (1000, 784))))).float()
 
-    model = train(WORKERS, images, labels, steps=80, learning_rate=0.005)
+    model = train(WORKERS, images, labels, steps=160, learning_rate=0.005)
 
     assert (model(images).argmax(dim=1) == labels).float().mean() > 0.95
     linear, batch_norm, *_ = model
