@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any
 from unittest import mock
@@ -14,7 +14,6 @@ import numpy as np
 from paramserver.client.routing import GroupCall
 from paramserver.client.steps import StepPush
 from paramserver.shard.dense import pushes
-from paramserver.shard.dense.deltas import Divisor
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
 from paramserver.shard.messages import Push, SliceVersion
@@ -49,6 +48,9 @@ class ReplayChecker:
         self._spoiled: dict[int, UpdateReplay] = {}
         self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
         """The weights and state that primaries have produced, by table, attempt, slice and update."""
+        self._rounds: set[tuple[Slice, int]] = set()
+        self._joined: set[tuple[int, int]] = set()
+        """The slices and updates of the deltas that joined a round, which a backup cannot replay."""
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -59,9 +61,14 @@ class ReplayChecker:
         receive = ReplicatedTable.receive
         pull = StepPush._pull_backup
 
-        def on_push(table: ShardTable, message: Push, slices: Mapping[Slice, Divisor]) -> None:
+        def on_push(table: ShardTable, message: Push, slices: Collection[Slice]) -> None:
             if message.is_delta:
                 self._record(table, [*slices])
+                for slice_, divisor in slices.items() if isinstance(slices, Mapping) else ():
+                    if (slice_, divisor.round) in self._rounds:
+                        self._joined.add((slice_.index, slice_.n))
+                    elif divisor.round is not None:
+                        self._rounds.add((slice_, divisor.round))
             log_push(table, message, slices)
 
         def on_step(work: StepWork, job: Job) -> None:
@@ -140,7 +147,7 @@ class ReplayChecker:
         elif batch.arrays and batch.prev_index is not None:
             self._events[f"{kind} replicated in full"] += 1
             if not table.layout.has_steps and count_updates(batch.changes) == 1:
-                self._events[SINGLE_DELTAS_IN_FULL] += 1
+                self._events[SINGLE_DELTAS_IN_FULL] += (batch.slice, batch.n) not in self._joined
         if isinstance(update, DeltaUpdates):
             self._events["batches of several deltas"] += len(update.encoded) > 1
         if isinstance(update, StepUpdate):
