@@ -54,7 +54,7 @@ class CodecRunner:
 
     def without_waiting(self, name: CodecName) -> CodecRunner:
         """Return this runner, or `REFERENCE` if a codec might wait for a compiler or a busy GPU."""
-        return self if self.uses_cpu and name in self._launchers else REFERENCE
+        return self if self._launchers.get(name) and self.uses_cpu else REFERENCE
 
     def prepare(self, name: CodecName) -> None:
         """Compile and check a codec's kernels now, so that no later call has to."""
@@ -77,13 +77,20 @@ class CodecRunner:
         encode(launch, codec, values, payload, base=base, residual=residual)
 
     def decode(
-        self, codec: Codec, payload: np.ndarray, out: np.ndarray, *, base: np.ndarray | None = None
+        self,
+        codec: Codec,
+        payload: np.ndarray,
+        out: np.ndarray,
+        *,
+        base: np.ndarray | None = None,
+        factor: float = 1.0,
     ) -> None:
         """Decompress the bytes in `payload` with `codec`, and write the values to the array `out`.
 
-        `paramserver_kernels.ops.codecs.decode` describes `base`.
+        `paramserver_kernels.ops.codecs.decode` describes `base` and `factor`.
         """
-        decode(self._launcher(codec.name, out.size), codec, payload, out, base=base)
+        launch = self._launcher(codec.name, out.size)
+        decode(launch, codec, payload, out, base=base, factor=factor)
 
     def _launcher(self, name: CodecName, size: int) -> KernelRunner | None:
         if self._info is None or size < MIN_KERNEL_SIZE:
@@ -125,7 +132,7 @@ def encode_sample(launch: KernelRunner | None, name: CodecName) -> list[bytes]:
     encode(launch, codec, values, payload, residual=residual)
     pushed = payload.copy()
     encode(None, codec, values, payload, base=base)
-    decode(launch, codec, payload, out, base=base)
+    decode(launch, codec, payload, out, base=base, factor=1 / 3)
     return [array.tobytes() for array in (pushed, residual, out)]
 
 

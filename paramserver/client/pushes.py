@@ -158,7 +158,7 @@ class NumberedPush:
             self.workers,
             self.length,
             news is not None,
-            (),
+            news.shadows.names(group.indices) if news and news.shadows else (),
             None if selection is None else selection.within(group.start, group.stop),
             None if news is None else news.buffer.ranges(group.start, group.stop),
         )

@@ -48,7 +48,8 @@ class ShadowClient:
         return await self._pull(call, message, out)
 
     async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
-        names, payloads, body = self._expect(call.group.indices)
+        names = self.names(call.group.indices)
+        payloads, body = self._expect(call.group.indices, names)
         message = replace(message, worker=self._worker, shadows=names)
         reply = await call.request(message, into=[body])
         if reply.ready:
@@ -58,9 +59,10 @@ class ShadowClient:
     async def push(
         self, call: GroupCall, message: Push, body: Sequence[memoryview], out: Floats
     ) -> PushReply:
-        """Send a push that asks for weights. If its reply has ``versions``, they are in ``out``."""
-        names, payloads, news = self._expect(call.group.indices)
-        reply = await call.request(replace(message, shadows=names), body, into=[news])
+        """Send a push with the shadows' `names`. If it gets ``versions``, they are in ``out``."""
+        names = message.shadows
+        payloads, news = self._expect(call.group.indices, names)
+        reply = await call.request(message, body, into=[news])
         try:
             if reply.versions:
                 await self._advance(call.group.indices, names, reply.shadows, payloads, out)
@@ -86,10 +88,15 @@ class ShadowClient:
                 for address in addresses
             )
 
-    def _expect(self, indices: Sequence[int]) -> tuple[tuple[int, ...], list[Bytes], memoryview]:
-        """Return the slices' shadows, the room for their payloads, and all that room as one body."""
+    def names(self, indices: Sequence[int]) -> tuple[int, ...]:
+        """Return the names of the shadows that this worker holds of some slices."""
+        return tuple([self._names[index] for index in indices])
+
+    def _expect(
+        self, indices: Sequence[int], names: Sequence[int]
+    ) -> tuple[list[Bytes], memoryview]:
+        """Return the room for the payloads of slices with these shadows, and all of it as one body."""
         bounds = self._codec.bounds
-        names = tuple([self._names[index] for index in indices])
         sizes = [
             4 * (bounds[index + 1] - bounds[index])
             if name == NO_SHADOW
@@ -97,7 +104,7 @@ class ShadowClient:
             for index, name in zip(indices, names, strict=True)
         ]
         body = np.empty(sum(sizes), np.uint8)
-        return names, [body[a:b] for a, b in pairwise(accumulate(sizes, initial=0))], body.data
+        return [body[a:b] for a, b in pairwise(accumulate(sizes, initial=0))], body.data
 
     async def _advance(
         self,
@@ -114,25 +121,25 @@ class ShadowClient:
         bounds = self._codec.bounds
         if len(new) != len(old):
             raise BadMessage(f"a shard has replied with {len(new)} shadows of {len(old)} slices")
-        is_small = fits_event_loop(bounds[indices[-1] + 1] - bounds[indices[0]])
-        for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
+        runner = self._runner.without_waiting(self._codec.name)
+        is_small = fits_event_loop(bounds[indices[-1] + 1] - bounds[indices[0]], runner)
+        for index, before, after, payload in zip(indices, old, new, payloads, strict=True):
             async with self._decoding:
-                if old[at] == NO_SHADOW:
+                if before == NO_SHADOW:
                     shadow = payload.view(np.float32)
-                elif old[at] == self._names[index]:
-                    shadow = await self._advanced(index, payload)
+                elif before == self._names[index]:
+                    shadow = await self._advanced(index, payload, runner)
                 else:
                     raise ShadowLost("another pull has replaced the shadow")
-                self._names[index] = new[at]
+                self._names[index] = after
                 self._shadows[index] = shadow
                 out[bounds[index] : bounds[index + 1]] = shadow
                 if not is_small:
                     await asyncio.sleep(0)
 
-    async def _advanced(self, index: int, payload: Bytes) -> Floats:
+    async def _advanced(self, index: int, payload: Bytes, inline: CodecRunner) -> Floats:
         shadow = self._shadows[index]
-        if fits_event_loop(len(shadow)):
-            runner = self._runner.without_waiting(self._codec.name)
-            return self._codec.advance(index, shadow, payload, runner)
+        if fits_event_loop(len(shadow), inline):
+            return self._codec.advance(index, shadow, payload, inline)
         # Not on the compute thread, so that a prefetch still overlaps with computing.
         return await call_in_thread(self._codec.advance, index, shadow, payload, self._runner)

@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, cast
 
@@ -35,6 +36,29 @@ The same margin is added to the client's timeout before the loop is checked for 
 """
 LINGER = 0.05
 """Seconds for which nobody runs an idle event loop after a call. A ping allows ten times as long."""
+
+
+class _CallersLoop(asyncio.SelectorEventLoop):
+    """An event loop that serves a request and its reply in one pass, where `run_forever` takes three.
+
+    It uses the hooks that asyncio has for subclasses that drive the loop themselves.
+    """
+
+    def run_after(self: Any, start: Callable[[], None]) -> None:
+        """Call ``start`` within the loop, and then run it until it is stopped."""
+        self._run_forever_setup()
+        try:
+            start()
+            while True:
+                self._run_once()
+                # The task whose reply has just arrived need not wait for another poll.
+                for _ in range(len(self._ready)):
+                    if not (handle := self._ready.popleft()).cancelled():
+                        handle._run()
+                if self._stopping:
+                    break
+        finally:
+            self._run_forever_cleanup()
 
 
 class _Call[T]:
@@ -69,8 +93,8 @@ class ClientThread:
 
     def __init__(self, connection: AbstractAsyncContextManager[Client]) -> None:
         self._process = os.getpid()
-        self._runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
-        self._loop = self._runner.get_loop()
+        self._runner = asyncio.Runner(loop_factory=_CallersLoop)
+        self._loop = cast(_CallersLoop, self._runner.get_loop())
         self._turn = threading.Lock()  # held by the thread that runs the loop
         self._own_call: _Call[Any] | None = None  # of that thread, if it is a caller
         self._calls: set[_Call[Any]] = set()  # that have not ended
@@ -131,8 +155,7 @@ class ClientThread:
                 return False
             try:
                 self._own_call = call
-                self._loop.call_soon(self._start, call)
-                self._loop.run_forever()
+                self._loop.run_after(partial(self._start, call))
             finally:
                 self._own_call = None
                 self._turn.release()
@@ -243,13 +266,15 @@ class ClientThread:
 
     def _end(self, call: _Call[Any]) -> None:
         """Let a call's thread go on, and free the loop for the next call."""
-        with contextlib.suppress(KeyError):  # it has ended already
+        try:
             self._calls.remove(call)
-            call.work.close()  # if it has never started
-            self._last_call = time.monotonic()
-            if call is self._own_call or not self._calls:
-                self._stop()
-            call.running.release()
+        except KeyError:  # it has ended already
+            return
+        call.work.close()  # if it has never started
+        self._last_call = time.monotonic()
+        if call is self._own_call or not self._calls:
+            self._stop()
+        call.running.release()
 
     def _stop(self) -> None:
         """End the turn of the thread that runs the loop, unless that is closing the loop."""

@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 from paramserver.base import MIN_RETRY_DELAY, Clock, Notifier, SerialExecutor, precise_clock
 from paramserver.config import TableSpec
 from paramserver.errors import (
+    BadMessage,
     ConnectionLost,
     NotReady,
     OutOfMemory,
@@ -190,6 +191,13 @@ class Applier:
             self._compiled_codecs[name] = self.run_codec(lambda runner: runner.prepare(name))
         return self._codec_runner.without_waiting(name)
 
+    def inline_codec(self, table: ShardTable, size: int) -> CodecRunner | None:
+        """Return the `inline_codec_runner` for ``size`` elements of a table, if they are few enough."""
+        if table.codec is None:
+            return None
+        runner = self.inline_codec_runner(table.codec.name, size)
+        return runner if fits_event_loop(size, runner) else None
+
     async def run_replay[T](
         self, table: ShardTable, size: int, replay: Callable[[Runners, CodecRunner], T]
     ) -> T:
@@ -199,9 +207,8 @@ class Applier:
         more than a small ``size`` of weights in all, that is on the applier's thread, between two jobs.
         """
         runners = await self._prepare(table)
-        has_inline_runners = runners.keys() <= self._inline_runners.keys()
-        if table.codec is not None and fits_event_loop(size) and has_inline_runners:
-            codec = self.inline_codec_runner(table.codec.name, size)
+        codec = self.inline_codec(table, size)
+        if codec is not None and runners.keys() <= self._inline_runners.keys():
             return self._timed(replay, self._inline_runners, codec)
         return await self.run_codec(partial(self._on_device, replay, runners))
 
@@ -306,7 +313,10 @@ class Applier:
             for optimizer in table.optimizers:
                 if optimizer not in self._inline_runners:
                     return False
-            self._timed(job.run, self._inline_runners)
+            codec = self.inline_codec(table, job.decoded) if job.decoded else REFERENCE
+            if codec is None:
+                return False
+            self._timed(job.run, self._inline_runners, codec)
         except Exception as error:
             self._complete(queued, error)
         else:
@@ -320,7 +330,8 @@ class Applier:
         assert job is not None
         try:
             runners = await self._prepare(queued.work.table)
-            await loop.run_in_executor(self._thread, self._on_device, job.run, runners)
+            run = partial(job.run, runners, self._codec_runner)
+            await loop.run_in_executor(self._thread, self._on_device, run)
         except DeviceError:
             raise
         except Exception as error:
@@ -402,7 +413,7 @@ def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> Paramserver
         if error is None and job is not None:
             work.finish(job)
             return None
-        if isinstance(error, Rejected | NotReady | HostOutOfMemory | NotFinite):
+        if isinstance(error, Rejected | BadMessage | NotReady | HostOutOfMemory | NotFinite):
             return work.fail(error)
     except Exception as unexpected:
         error = unexpected

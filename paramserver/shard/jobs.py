@@ -10,7 +10,9 @@ import numpy as np
 import xxhash
 
 from paramserver.base import Floats
+from paramserver.shard.dense.deltas import Addition
 from paramserver.shard.memory import allocate
+from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.errors import NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
@@ -90,7 +92,7 @@ class Call:
     bounded: bool = True
 
 
-Op = Sum | Updates | CheckBounded | Checksum | Call
+Op = Sum | Updates | Addition | CheckBounded | Checksum | Call
 
 
 class Job:
@@ -98,6 +100,7 @@ class Job:
 
     Attributes:
         cost: Estimated run time with NumPy on one core, in microseconds.
+        decoded: The number of elements that it has to decode, which ``cost`` leaves out.
         bounded: True if all weights written are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
     """
@@ -106,22 +109,27 @@ class Job:
         self._ops = ops
         self._done = 0
         self.cost = sum([_cost(op) for op in ops])
+        self.decoded = sum([op.decoded for op in ops if isinstance(op, Addition)])
         self.bounded = True
 
     def __repr__(self) -> str:
         return f"<Job of {self.cost:.0f} us, {len(self._ops) - self._done} operations left>"
 
-    def run(self, runners: Runners) -> None:
+    def run(self, runners: Runners, codec: CodecRunner = REFERENCE) -> None:
         """Run the remaining operations.
 
         Raises:
             OutOfMemory, HostOutOfMemory: An operation ran out of memory before changing anything.
             NotFinite: An operation would produce NaN or infinity.
+            BadMessage, NonFinite: A compressed delta is malformed.
         """
         while self._done < len(self._ops):
             match self._ops[self._done]:
                 case Updates() as op:
                     self.bounded &= _update(op, runners)
+                case Addition() as op:
+                    op.run(codec)
+                    self.bounded &= _is_bounded_result(op.out)
                 case CheckBounded(arrays):
                     self.bounded = self.bounded and all(map(is_bounded, arrays))
                 case Sum() as op:
@@ -139,6 +147,8 @@ def _cost(op: Op) -> float:
     if isinstance(op, Updates):
         overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
         return sum([overhead + per_element * update.weights.size for update in op.updates])
+    if isinstance(op, Addition):
+        return 2 * _elementwise_cost(op.out.size)
     if isinstance(op, Call):
         return op.cost
     if isinstance(op, Sum):
@@ -244,6 +254,14 @@ def _combine(summands: Sequence[tuple[float, Floats, Floats | None]], out: Float
             np.copyto(piece, total, casting="same_kind")
     if not is_finite(out):
         raise NotFinite("the linear combination contains NaN or infinity")
+
+
+def _is_bounded_result(weights: Floats) -> bool:
+    """Return True if new weights are bounded; raise `NotFinite` if they are not even finite."""
+    bounded = is_bounded(weights)
+    if not (bounded or is_finite(weights)):
+        raise NotFinite("the delta would write NaN or infinity")
+    return bounded
 
 
 def _update(op: Updates, runners: Runners) -> bool:

@@ -271,6 +271,11 @@ class PushReply:
     versions: list[SliceVersion] = []  # noqa: RUF012
     shadows: tuple[int, ...] = ()
 
+    def with_news(self, versions: list[SliceVersion], shadows: tuple[int, ...] = ()) -> PushReply:
+        """Return this reply for a body with weights. `dataclasses.replace` takes five times as long."""
+        counts = self.duplicates, self.staleness, self.slices
+        return PushReply(self.committed, *counts, self.ticket, versions, shadows)
+
 
 @message(2012)
 class Push(RequestMessage[PushReply]):

@@ -25,8 +25,6 @@ log = logging.getLogger(__name__)
 
 SUBTRACT = OptimizerSpec("sgd")
 """Plain SGD, used at learning rate 1 to subtract pushed values from non-trainable state."""
-AVERAGE = OptimizerSpec("sgd", weight_decay=1.0)
-"""With a scale of -1, this computes ``state - rate * (state - pushed)``, a weighted average."""
 
 
 class TableReplication(Protocol):
@@ -98,8 +96,6 @@ class ShardTable:
         """The optimizers that this table's jobs use; none if updates are averaged."""
         if spec.combine == "update" and spec.size:
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
-            if spec.state and not self.has_steps:
-                self.optimizers += (AVERAGE,)
         self.slices: dict[int, Slice] = {}
         self.blocked: dict[int, Slice] = {}
         self.buffers = ArrayPool()
@@ -221,15 +217,14 @@ class ShardTable:
                     chain_version=-1,
                 )
 
-    def trainable_size(self, slice_: Slice) -> int:
+    def trainable_size(self, index: int) -> int:
         """Return the number of trainable weights in a slice; they precede non-trainable state."""
-        trainable = self.spec.size - self.spec.state
-        remaining = max(trainable - self.bounds[slice_.index], 0)
-        return min(remaining, slice_.size)
+        start, stop = self.bounds[index : index + 2]
+        return max(min(self.spec.size - self.spec.state, stop) - start, 0)
 
     def trainable_ranges(self, slice_: Slice) -> list[tuple[int, int]]:
         """Return the ``(start, stop)`` ranges within a slice that its next update optimizes."""
-        size = self.trainable_size(slice_)
+        size = self.trainable_size(slice_.index)
         offset = self.bounds[slice_.index]
         phase = self.spec.optimizer.phase_at(slice_.n)
         if phase is None or phase.trainable is None:

@@ -60,6 +60,9 @@ def results(launch: KernelRunner | None, codec: Codec, pair: np.ndarray) -> dict
         encode(launch, codec, values, payload[1:], **options)
         decode(launch, codec, payload[1:], out[1:-1], base=options.get("base"))
         found |= {f"{name} payload": payload, f"{name} decoded": out}
+    for divisor in 3, 2**40:  # the second makes some products denormal
+        found[f"divided by {divisor}"] = out = np.empty_like(other)
+        decode(launch, codec, payload[1:], out, base=other, factor=1 / divisor)
     return {name: array.tobytes() for name, array in found.items()}
 
 

@@ -20,7 +20,7 @@ from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import loading
 from paramserver.shard.applier import Applier
-from paramserver.shard.dense.pushes import SequencedPush, replayed_payloads
+from paramserver.shard.dense.pushes import DeltaPush, GradientPush, SequencedPush
 from paramserver.shard.dense.steps import StepWork, accept_sums
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.messages import (
@@ -160,16 +160,14 @@ class FakeShard:
             encoded=encoded,
         )
         values = np.full(size, value, np.float32)
-        payloads = None
         if encoded:
             codec = self.table.codec
             assert codec is not None
             indices = [slice_.index for slice_ in to]
             parts = np.split(values, np.cumsum([slice_.size for slice_ in to[:-1]]))
             body = np.concatenate([*map(codec.encode, indices, parts, strict=True)])
-            values = codec.decode(indices, body)
-            payloads = replayed_payloads(self.table, message, to, body.data)
-        return SequencedPush(self.table, message, to, values, payloads=payloads)
+            values = body.view(np.float32) if is_delta else codec.decode(indices, body)
+        return (DeltaPush if is_delta else GradientPush)(self.table, message, to, values)
 
     def push_microbatch(
         self,

@@ -28,6 +28,7 @@ typedef short16 unaligned_short16 __attribute__((aligned(4)));
 #define COUNT(x, end) ((x) + 16 <= (end) ? 16 : (x) < (end) ? (int)((end) - (x)) : 0)
 
 #define LAYOUT ulong length, int block, int kept, ulong items, int per_thread
+#define DECODING ulong length, int block, int kept, float factor, ulong items, int per_thread
 
 static inline float16 flush_tiny(float16 x)
 {
@@ -48,9 +49,9 @@ static inline float16 load_total(
 }
 
 static inline void store_decoded(
-  const __global float *base, __global float *out, ulong x, float16 decoded, int count)
+  const __global float *base, __global float *out, ulong x, float16 decoded, float factor, int count)
 {
-  if (base) decoded = flush_tiny(load_partial(base + x, count) + decoded);
+  if (base) decoded = flush_tiny(load_partial(base + x, count) + decoded * factor);
   store_partial(out + x, decoded, count);
 }
 
@@ -77,13 +78,14 @@ __kernel void encode_bf16(
   }
 }
 
-__kernel void decode_bf16(const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)
+__kernel void decode_bf16(
+  const VIEW uint *payload, const VIEW float *base, VIEW float *out, DECODING)
 {
   const uint16 shifts = (uint16)(16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0);
   EACH_ITEM(item) {
     const uint8 words = *(const __global unaligned_uint8 *)(payload + 8 * item);
     const uint16 bits = words.s0011223344556677 << shifts & 0xffff0000u;
-    store_decoded(base, out, 16 * item, as_float16(bits), COUNT(16 * item, length));
+    store_decoded(base, out, 16 * item, as_float16(bits), factor, COUNT(16 * item, length));
   }
 }
 
@@ -151,7 +153,7 @@ static inline void quantize(
 
 static inline void dequantize(
   const __global uint *payload, const __global float *base, __global float *out, ulong length,
-  ulong item, ulong items, int block, int bits)
+  float factor, ulong item, ulong items, int block, int bits)
 {
   const float scale = as_float((uint)((const __global ushort *)payload)[item] << 16);
   const uint16 lanes = (uint16)(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
@@ -169,7 +171,7 @@ static inline void dequantize(
     }
     const int16 codes = as_int16(spread << to_top) >> (32 - bits);
     const float16 level = as_float16(codes + as_int(ROUNDER)) - ROUNDER;
-    store_decoded(base, out, x, level * scale, COUNT(x, length));
+    store_decoded(base, out, x, level * scale, factor, COUNT(x, length));
   }
 }
 
@@ -181,9 +183,9 @@ static inline void dequantize(
     EACH_ITEM(item) quantize(values, base, residual, payload, length, item, items, BLOCK, BITS);   \
   }                                                                                                \
   __kernel void decode_int##BITS(                                                                  \
-    const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)                     \
+    const VIEW uint *payload, const VIEW float *base, VIEW float *out, DECODING)                   \
   {                                                                                                \
-    EACH_ITEM(item) dequantize(payload, base, out, length, item, items, BLOCK, BITS);              \
+    EACH_ITEM(item) dequantize(payload, base, out, length, factor, item, items, BLOCK, BITS);      \
   }
 
 DEFINE_QUANTIZER(8, 256)
@@ -252,7 +254,7 @@ __kernel void encode_top_k(
 }
 
 __kernel void decode_top_k(
-  const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)
+  const VIEW uint *payload, const VIEW float *base, VIEW float *out, DECODING)
 {
   EACH_ITEM(item) {
     const ulong start = item * block, end = min(start + block, length);
@@ -266,7 +268,7 @@ __kernel void decode_top_k(
       if (x >= end) continue;
       float value = as_float(word & 0xffff0000u);
       if (base) {
-        value += base[x];
+        value = base[x] + value * factor;
         if ((as_uint(value) & 0x7fffffffu) < TINY << 16) value = 0;
       }
       out[x] = value;

@@ -109,6 +109,7 @@ class DeviceContext:
         queue: The device's regular command queue.
         inline: A PoCL queue that runs kernels synchronously in the calling thread, or None. For
             small kernels that is faster than waking the worker threads.
+        computes_in_place: True if kernels use the host's memory directly, so that it needs no mapping.
         last_event: The event of the most recently enqueued kernel.
         recorded: The launches of the active recording, or None.
 
@@ -152,6 +153,7 @@ class DeviceContext:
             self.memory = DeviceMemory(info, self.context, self.cl_device, memory)
         self._gated = info.platform == POCL and info.type == "cpu" and not is_inline(match[0])
         self._inline_active = False
+        self.computes_in_place = info.platform == POCL
 
     @property
     def has_avx512(self) -> bool:
@@ -329,6 +331,15 @@ class DeviceContext:
             self._keep_alive(buffer, host)
         return buffer
 
+    def host_buffers(
+        self, arrays: Sequence[np.ndarray | None], *, writable: bool
+    ) -> list[BufferRef | None]:
+        """Wrap those of `arrays` that are not None like `host_buffer`, with `caller_owned`."""
+        flags = _WRITABLE_HOST_MEMORY if writable else _READABLE_HOST_MEMORY
+        context = self.context
+        with self.translate_errors("use host memory"):
+            return [None if a is None else (cl.Buffer(context, flags, 0, a), 0) for a in arrays]
+
     def _transfers_for(self, host: np.ndarray) -> transfer_queue.TransferQueue | None:
         """Return the transfer queue with which to copy `host`, or None to use the compute queue.
 
@@ -374,11 +385,11 @@ class DeviceContext:
         True, it may also write to them until it calls `unmap`.
 
         Returns:
-            The mapping to pass to `unmap`, or None on PoCL. PoCL computes directly in host memory, so
-            the command, which takes 15 µs, is skipped there.
+            The mapping to pass to `unmap`, or None if the device `computes_in_place`. The command,
+            which takes 15 µs, is then skipped.
         """
         self.check_not_recording()
-        if self.info.platform == POCL:
+        if self.computes_in_place:
             return None
         flags: Any = cl.map_flags.READ | cl.map_flags.WRITE if writable else cl.map_flags.READ
         dtype = np.dtype(np.float32)

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Sequence
+from functools import lru_cache
 
 import numpy as np
 
@@ -26,12 +27,27 @@ The arrays cannot be empty, because a work-group may still compute one item (see
 """
 
 
+@lru_cache(maxsize=1024)
+def _divide(
+    group: WorkGroup, cpu_units: int, items: int, grain: int
+) -> tuple[tuple[tuple[int], tuple[int]], int]:
+    """Return a launch's global and local sizes, and the items of each work-item.
+
+    `group` is the operation's for a GPU, which has no `cpu_units`.
+    """
+    if not cpu_units:
+        return group.launch_sizes(items), 1
+    per_thread = max(grain, -(-items // (WORK_ITEMS_PER_UNIT * cpu_units)))
+    # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
+    return WorkGroup(1, per_thread).launch_sizes(items), per_thread
+
+
 class Operations:
     """Compiles, caches and launches the kernels of operations."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._cpu = device.info.type == "cpu"
+        self._cpu_units = device.info.compute_units if device.info.type == "cpu" else 0
         self._programs: dict[tuple[str, WorkGroup], object] = {}
         self._kernels: dict[str, Kernel] = {}
 
@@ -46,21 +62,15 @@ class Operations:
     ) -> None:
         """Enqueue an operation's kernel. The arguments are as in `Engine.run`."""
         kernel = self._kernels.get(operation.name) or self._prepare(operation, len(arrays))
-        work_items = WORK_ITEMS_PER_UNIT * self._device.info.compute_units
-        per_thread = max(grain, -(-items // work_items)) if self._cpu else 1
+        sizes, per_thread = _divide(operation.group, self._cpu_units, items, grain)
         refs = [part for at in arrays for part in at or (None, 0)]
         work = GRAIN_NS * items / grain if work is None else work
-        sizes = self._group(operation, per_thread).launch_sizes(items)
         kernel(*sizes, *refs, *scalars, items, per_thread, work=work)
-
-    def _group(self, operation: Operation, per_thread: int) -> WorkGroup:
-        # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
-        return WorkGroup(1, per_thread) if self._cpu else operation.group
 
     def _prepare(self, operation: Operation, arrays: int) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
         device = self._device
-        group = self._group(operation, 1)
+        group = WorkGroup(1, 1) if self._cpu_units else operation.group
         macros = define({"GROUP_SIZE": group.size, "GROUP_ITEMS": group.items})
         text = macros + source("common.cl", "team.cl", operation.source)
         with device.build_lock([text, operation.name]):
@@ -93,25 +103,21 @@ class HostOperations:
         operation: Operation,
         inputs: Sequence[np.ndarray | None],
         outputs: Sequence[np.ndarray | None],
-        scalars: Sequence[int],
+        scalars: Sequence[float],
         *,
         items: int,
         work: float,
     ) -> None:
         """Run an operation on arrays of 4-byte elements, and wait until the host has the outputs."""
         device = self._device
-        buffers = [
-            None
-            if array is None
-            else (device.host_buffer(array, writable=writes, caller_owned=True), 0)
-            for arrays, writes in ((inputs, False), (outputs, True))
-            for array in arrays
-        ]
+        read = device.host_buffers(inputs, writable=False)
+        written = device.host_buffers(outputs, writable=True)
         with self._lock:
             try:
-                self._operations.run(operation, buffers, scalars, items, 1, work)
-                for buffer, array in zip(buffers[len(inputs) :], outputs, strict=True):
-                    if buffer is not None and array is not None:
-                        device.unmap(device.map_for_host(buffer[0], array.size, writable=False))
+                self._operations.run(operation, read + written, scalars, items, 1, work)
+                if not device.computes_in_place:
+                    for buffer, array in zip(written, outputs, strict=True):
+                        if buffer is not None and array is not None:
+                            device.unmap(device.map_for_host(buffer[0], array.size, writable=False))
             finally:
                 device.finish()

@@ -16,7 +16,7 @@ only on the vector's length.
 All results are bit-identical on every device that rounds to nearest, for three reasons:
 
 - Nothing is divided in floating point.
-- An integer times a scale is exact, so a fused multiply-add changes nothing.
+- An integer times a scale is exact, and no other product is fused with an addition.
 - A sum below `magnitude.TINY` becomes zero, and a denormal summand is too small to change a larger
   sum. So it does not matter whether a device flushes denormals to zero.
 
@@ -109,7 +109,7 @@ class KernelRunner(Protocol):
         operation: Operation,
         inputs: Sequence[np.ndarray | None],
         outputs: Sequence[np.ndarray | None],
-        scalars: Sequence[int],
+        scalars: Sequence[float],
         *,
         items: int,
         work: float,
@@ -163,11 +163,12 @@ def decode(
     out: np.ndarray,
     *,
     base: np.ndarray | None = None,
+    factor: float = 1.0,
 ) -> None:
     """Validate and decode an untrusted payload into `out`.
 
-    If `base` is given, `out` receives `base` plus the decoded values. `base` and `out` must not
-    overlap.
+    If `base` is given, `out` receives `base` plus `factor` times the decoded values. `base` and `out`
+    must not overlap, and `factor` must be from 0 to 1.
 
     Raises:
         MalformedPayload, NotFinite: No encoder could have produced this payload. `out` is unchanged.
@@ -176,25 +177,24 @@ def decode(
     _check_payload(codec, payload, layout)
     if codec.name == "top_k":
         _check_indices(payload, layout)
-    _run(launch, DECODERS[codec.name], (payload, base), (out,), len(out), layout)
+    _run(launch, DECODERS[codec.name], (payload, base), (out,), len(out), layout, factor)
 
 
 def _check_shapes(
     op_name: str, codec: Codec, payload: np.ndarray, first: np.ndarray, *others: np.ndarray | None
 ) -> CodecLayout:
-    layout = codec.layout(max(first.size, 1))
+    length = first.size or 1
+    layout = _layout(codec.name, codec.density, length)
     for one in (first, *others):
-        if one is not None and not _fits(one, max(first.size, 1), _FLOAT32):
+        if one is not None and (
+            one.shape != (length,) or one.dtype != _FLOAT32 or not one.flags.c_contiguous
+        ):
             raise KernelError(
                 f"{op_name}: expected contiguous float32 vectors of one positive length"
             )
-    if not _fits(payload, layout.words, _UINT32):
+    if payload.shape != (layout.words,) or payload.dtype != _UINT32 or payload.strides != (4,):
         raise KernelError(f"{op_name}: expected a contiguous payload of uint32[{layout.words}]")
     return layout
-
-
-def _fits(array: np.ndarray, size: int, dtype: np.dtype) -> bool:
-    return array.shape == (size,) and array.dtype == dtype and array.flags.c_contiguous
 
 
 def _check_payload(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
@@ -232,8 +232,9 @@ def _run(
     outputs: Sequence[np.ndarray | None],
     length: int,
     layout: CodecLayout,
+    *factor: float,
 ) -> None:
-    scalars = (length, layout.block, layout.kept)
+    scalars = (length, layout.block, layout.kept, *factor)
     if launch is not None:
         launch(operation, inputs, outputs, scalars, items=layout.blocks, work=NS_PER_VALUE * length)
     else:
@@ -387,6 +388,7 @@ def decode_reference(
     length: int,
     block: int,
     kept: int,
+    factor: float,
 ) -> None:
     """Decode a bf16 or integer payload in NumPy.
 
@@ -398,6 +400,7 @@ def decode_reference(
         if base is None:
             out[span] = decoded
         else:
+            decoded *= np.float32(factor)
             flush_tiny(np.add(base[span], decoded, out=out[span]))
 
 
@@ -408,6 +411,7 @@ def decode_top_k_reference(
     length: int,
     block: int,
     kept: int,
+    factor: float,
 ) -> None:
     """Decode a top-k payload in NumPy by writing each kept value to its index in `out`.
 
@@ -418,7 +422,7 @@ def decode_top_k_reference(
     values = (words[at < length] & 0xFFFF0000).view(np.float32)
     at = at[at < length]
     out[:] = 0 if base is None else base
-    out[at] = values if base is None else flush_tiny(base[at] + values)
+    out[at] = values if base is None else flush_tiny(base[at] + values * np.float32(factor))
 
 
 _SCALARS = (np.uint64, np.int32, np.int32)
@@ -433,7 +437,7 @@ ENCODERS = {
     )
 }
 DECODERS = {
-    name: Operation(f"decode_{name}", "codecs.cl", _SCALARS, reference)
+    name: Operation(f"decode_{name}", "codecs.cl", (*_SCALARS, np.float32), reference)
     for name, reference in (
         ("bf16", partial(decode_reference, _unpack_bf16)),
         ("int8", partial(decode_reference, partial(_dequantize, 8))),

@@ -33,7 +33,7 @@ from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.config import TableSpec
 from paramserver.errors import DeadlineExceeded
-from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec, fits_event_loop
 from paramserver.shard.messages import CountUnloaded
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
@@ -120,6 +120,13 @@ class DeltaExchange:
     def is_unmeasured(self, fragment: Fragment) -> bool:
         """Return True if a fragment's delta was prepared, and `measure` has not been called since."""
         return fragment.slices in self._prepared
+
+    def prepares_quickly(self, fragment: Fragment) -> bool:
+        """Return True if the event loop itself may call `prepare`, which saves a switch of threads."""
+        size = fragment.span.stop - fragment.span.start
+        if self._feedback is None or not self._compresses:
+            return fits_event_loop(size)
+        return self._feedback.fits_event_loop(size)
 
     def prepare(self, fragment: Fragment) -> PreparedDelta:
         """Compute and compress a fragment's delta."""

@@ -11,7 +11,6 @@ from paramserver.config import ITEMSIZE, RESERVED_COPIES, RUN_TABLE_SUFFIX
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.rpc import HandlerResult, Response, await_response
 from paramserver.shard.applier import Applier
-from paramserver.shard.compression.slices import fits_event_loop
 from paramserver.shard.messages import Pull, PullReply, SliceVersion
 from paramserver.shard.replies import committed_step
 from paramserver.shard.slice import Slice
@@ -69,14 +68,8 @@ def after_decoding(
     async def later() -> Response:
         return await await_response(then(await applier.decode_push(table, decode)))
 
-    if not fits_event_loop(count * size):
-        return later()
-    return then(decode(_inline_runner(applier, table, size)))
-
-
-def _inline_runner(applier: Applier, table: ShardTable, size: int) -> CodecRunner:
-    assert table.codec is not None
-    return applier.inline_codec_runner(table.codec.name, size)
+    runner = applier.inline_codec(table, count * size)
+    return later() if runner is None else then(decode(runner))
 
 
 def extra_copies(store: SliceStore) -> float:
@@ -122,7 +115,5 @@ def pull_reply(
         names, body = zip(*pulled, strict=True)
         return Response(PullReply(True, versions, committed, names), body)
 
-    size = sum([slice_.size for slice_ in slices])
-    if fits_event_loop(size):
-        return reply(_inline_runner(applier, table, size))
-    return applier.run_codec(reply)
+    runner = applier.inline_codec(table, sum([slice_.size for slice_ in slices]))
+    return applier.run_codec(reply) if runner is None else reply(runner)

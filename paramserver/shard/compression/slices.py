@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -24,11 +25,16 @@ Bytes = npt.NDArray[np.uint8]
 
 MAX_INLINE_SIZE = 1 << 17
 """The number of values that NumPy encodes within a millisecond."""
+KERNEL_SPEEDUP = 4
+"""The kernels are at least this many times as fast, on one core."""
 
 
-def fits_event_loop(size: int) -> bool:
-    """Return True if NumPy can encode or decode ``size`` values fast enough for the event loop."""
-    return size <= MAX_INLINE_SIZE
+def fits_event_loop(size: int, runner: CodecRunner = REFERENCE) -> bool:
+    """Return True if ``size`` values can be encoded or decoded fast enough for the event loop.
+
+    ``runner`` is a result of `CodecRunner.without_waiting`.
+    """
+    return size <= MAX_INLINE_SIZE * (1 if runner is REFERENCE else KERNEL_SPEEDUP)
 
 
 class SliceCodec:
@@ -110,7 +116,7 @@ class SliceCodec:
         values = aligned(edges[-1])
         for at, index in enumerate(indices):
             payload = payloads[starts[at] : starts[at + 1]]
-            self._decode(index, payload, values[edges[at] : edges[at + 1]], runner, None)
+            self.decode_into(index, payload, values[edges[at] : edges[at + 1]], runner)
         return values
 
     def advance(
@@ -120,24 +126,44 @@ class SliceCodec:
 
         ``index`` is the slice that both belong to.
         """
-        out = aligned(len(base))
-        self._decode(index, payload, out, runner, base[: self._lossy[index]])
+        out = np.empty_like(base)
+        self.decode_into(index, payload, out, runner, base)
         return out
 
-    def _decode(
-        self, index: int, payload: Bytes, out: Floats, runner: CodecRunner, base: Floats | None
+    def decode_into(
+        self,
+        index: int,
+        payload: Bytes,
+        out: Floats,
+        runner: CodecRunner,
+        base: Floats | None = None,
+        factor: float = 1.0,
     ) -> None:
+        """Decode one slice's payload, whose size the caller has checked; see `decode` for the errors.
+
+        With a ``base``, the trainable part of ``out`` gets that plus ``factor`` times the values.
+        """
         lossy = self._lossy[index]
         size = self._encoded[index]
         try:
             if lossy:
-                runner.decode(self._codec, payload[:size].view(np.uint32), out[:lossy], base=base)
+                words = payload[:size].view(np.uint32)
+                base = None if base is None else base[:lossy]
+                runner.decode(self._codec, words, out[:lossy], base=base, factor=factor)
             if lossy < len(out):
                 _copy_finite(payload[size:].view(np.float32), out[lossy:])
         except NotFinite:
             raise NonFinite("a compressed body contains NaN or infinity") from None
         except MalformedPayload as error:
             raise BadMessage(str(error)) from None
+
+
+class EncodedSlice(NamedTuple):
+    """The ``payload`` of slice number ``at``, and the ``codec`` that decodes it."""
+
+    codec: SliceCodec
+    at: int
+    payload: Bytes
 
 
 def _copy_finite(state: Floats, out: Floats) -> None:
@@ -172,6 +198,11 @@ class ErrorFeedback:
         self._codec = codec
         self._runner = runner
         self._residual = np.zeros(codec.bounds[-1], np.float32)
+
+    def fits_event_loop(self, size: int) -> bool:
+        """Return True if `encode` is quick for ``size`` values, and waits for no compiler or GPU."""
+        runner = self._runner
+        return runner.without_waiting(self._codec.name) is runner and fits_event_loop(size, runner)
 
     def encode(
         self, values: Floats, indices: Iterable[int] | None = None, *, feedback: bool = True

@@ -35,14 +35,20 @@ delta replaces them, because their initial values are arbitrary.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.base import Floats
+from paramserver.shard.compression.slices import EncodedSlice
+from paramserver_kernels.codec import CodecRunner
+from paramserver_kernels.errors import HostOutOfMemory
 
 MAX_ROUNDS = 2
 """The rounds that a slice keeps. Each takes a copy of it. With one, a late task would end a round."""
+PIECE = 1 << 16
+"""The elements of a plain delta that are added at a time, so that they stay in the cache."""
 
 
 class Divisor(NamedTuple):
@@ -83,14 +89,87 @@ class Round(NamedTuple):
     pulled: int
     added: Floats
 
-    def join(self, delta: Floats, divisor: int, change: Floats, added: Floats) -> None:
-        """Compute the undivided ``change`` for one more delta, and what the round has then ``added``.
 
-        ``delta`` and ``change`` may go on with non-trainable state, which is copied.
+@dataclass(slots=True)
+class Addition:
+    """Adds one delta to a slice, on its primary or on a backup that replays it, and on any thread.
+
+    A compressed delta is decoded, divided and added in one pass, with the same bits on every device.
+
+    Attributes:
+        weights: The slice's weights.
+        delta: The delta.
+        divisor: See `Divisor.value`.
+        out: Receives the new weights, which may be infinite.
+        trainable: The number of elements before the non-trainable state.
+        is_first: True for the slice's first update.
+        added: If the delta belongs to a round, this receives its new `Round.added`.
+        earlier: The old one, unless the delta begins the round.
+    """
+
+    weights: Floats
+    delta: Floats | EncodedSlice
+    divisor: int
+    out: Floats
+    trainable: int
+    is_first: bool
+    added: Floats | None = None
+    earlier: Floats | None = None
+
+    @property
+    def decoded(self) -> int:
+        """The number of elements that `run` decodes."""
+        return self.out.size if isinstance(self.delta, EncodedSlice) else 0
+
+    def run(self, runner: CodecRunner) -> None:
+        """Compute `out`.
+
+        Raises:
+            BadMessage, NonFinite: A compressed delta is malformed.
+            HostOutOfMemory: An allocation failed.
         """
-        size = added.size
-        change[size:] = delta[size:]
-        with np.errstate(all="ignore"):  # the update rejects what overflows
-            np.subtract(delta[:size], self.added, out=change[:size])
-            np.divide(change[:size], divisor, out=added)
-            added += self.added
+        try:
+            delta = self.delta if self.added is None else self._join(self.added, runner)
+            if isinstance(delta, EncodedSlice):
+                codec, index, payload = delta
+                codec.decode_into(index, payload, self.out, runner, self.weights, 1 / self.divisor)
+            else:
+                self._add(delta)
+            if self.trainable < self.out.size:
+                self._average_state()
+        except MemoryError:
+            raise HostOutOfMemory("out of memory while adding a delta") from None
+
+    @np.errstate(all="ignore")
+    def _join(self, added: Floats, runner: CodecRunner) -> Floats | EncodedSlice:
+        """Compute what the round has then ``added``, and return the undivided change of the slice."""
+        out = self.out
+        if isinstance(self.delta, EncodedSlice):
+            self.delta.codec.decode_into(self.delta.at, self.delta.payload, out, runner)
+        else:
+            out[:] = self.delta
+        change = out[: self.trainable]
+        if self.earlier is None:
+            np.divide(change, self.divisor, out=added)
+            return self.delta  # in the form in which a backup replays it
+        change -= self.earlier
+        np.divide(change, self.divisor, out=added)
+        added += self.earlier
+        return out
+
+    @np.errstate(all="ignore")
+    def _add(self, delta: Floats) -> None:
+        """Do for a plain delta what `SliceCodec.decode_into` does for a compressed one."""
+        for start in range(0, self.trainable, PIECE):
+            piece = slice(start, min(start + PIECE, self.trainable))
+            out = np.multiply(delta[piece], 1 / self.divisor, out=self.out[piece])
+            out += self.weights[piece]
+        self.out[self.trainable :] = delta[self.trainable :]
+
+    @np.errstate(all="ignore")
+    def _average_state(self) -> None:
+        """Move the slice's state toward the delta's values, which `out` has so far."""
+        if not self.is_first:
+            old = self.weights[self.trainable :]
+            new = self.out[self.trainable :]
+            new[:] = old - (old - new) * np.float32(1 / self.divisor)

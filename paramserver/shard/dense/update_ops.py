@@ -12,7 +12,7 @@ from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, co
 from paramserver.shard.messages import Ranges, Skips
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
-from paramserver.shard.table import AVERAGE, SUBTRACT, ShardTable
+from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, Update
 
@@ -32,8 +32,6 @@ class Change:
         clip: The gradient clipping factor, which multiplies only the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
-        state_share: If given, ``gradient`` has new values of that state, and the slice moves this
-            fraction of the way to them.
         new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
             they are.
         is_stale: True for a gradient of one of a run's several workers, which gets no momentum.
@@ -50,7 +48,6 @@ class Change:
     clip: float = 1.0
     learning_rate: float | None = None
     state_scale: float | None = None
-    state_share: float | None = None
     new_state: tuple[Floats, ...] = ()
     is_stale: bool = False
     used: Ranges | None = None
@@ -74,14 +71,6 @@ def is_idle(table: ShardTable, slice_: Slice, used: Ranges | None) -> bool:
     return not slice_.state or table.spec.optimizer.hyperparameters_at(slice_.n)[2] != 1
 
 
-def delta_change(slice_: Slice, delta: Floats, divisor: int, out: Floats) -> Change:
-    """Return the change by which a slice's primary, or a backup that replays it, adds a delta."""
-    share = 1 / divisor
-    state_share = share if slice_.n else 1.0
-    # The kernel of plain SGD does the addition, since that is a step of size 1 on the negated delta.
-    return Change(slice_, delta, -share, None, out, learning_rate=1.0, state_share=state_share)
-
-
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """Return the operations that compute the new weights of all changed slices.
 
@@ -95,7 +84,6 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     counts_steps = optimizer.name in ("adam", "adamw")
     ops: list[Op] = []
     subtracted: list[Update] = []
-    averaged: list[Update] = []
     updated: list[Update] = []
     zeroed: list[Floats] = []
     measured = False
@@ -133,14 +121,11 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             momentum=0.0 if change.is_stale else momentum,
             addend=change.addend,
         )
-        weights = table.trainable_size(slice_) if has_state else slice_.size
+        weights = table.trainable_size(slice_.index) if has_state else slice_.size
         if weights < slice_.size:
-            rest = replace(_subrange(update, weights, slice_.size), state=(), step=1)
-            if change.state_share is not None:
-                averaged.append(replace(rest, scale=-1.0, rate=change.state_share))
-            else:
-                scale = change.scale if change.state_scale is None else change.state_scale
-                subtracted.append(replace(rest, scale=scale, rate=1.0))
+            rest = _subrange(update, weights, slice_.size)
+            scale = change.scale if change.state_scale is None else change.state_scale
+            subtracted.append(replace(rest, state=(), step=1, scale=scale, rate=1.0))
             update = _subrange(update, 0, weights)
         phase = optimizer.phase_at(last_n) if optimizer.phases else None
         used = [(0, weights)] if weights else []
@@ -161,9 +146,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         updated += [_subrange(update, a, b, missed) for a, b, missed, is_used in parts if is_used]
         if counts_steps and (skips or change.used is not None):
             change.skips = ranges.skips_after(parts)
-    # The stateless operations go first, so that their failure needs no rollback.
-    if averaged:
-        ops.append(Updates(AVERAGE, measured, averaged))
+    # The stateless operation goes first, so that its failure needs no rollback.
     if subtracted:
         ops.append(Updates(SUBTRACT, measured, subtracted))
     if updated or zeroed:

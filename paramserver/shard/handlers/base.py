@@ -156,9 +156,13 @@ class ShardHandlers:
         return response
 
     def _body(self, request: AnyRequest, slices: Sequence[Slice], arrays: int = 1) -> Floats:
+        """Return a body that must have this many plain ``arrays`` for each of the slices."""
         expected = 0
         for slice_ in slices:
             expected += slice_.size * 4 * arrays
+        return self._words(request, expected)
+
+    def _words(self, request: AnyRequest, expected: int) -> Floats:
         if len(request.body) != expected:
             raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
         return np.frombuffer(request.body, np.float32)

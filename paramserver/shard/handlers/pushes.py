@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import cast
 
@@ -24,7 +23,8 @@ from paramserver.rpc import (
     handles,
 )
 from paramserver.shard import replies
-from paramserver.shard.dense.pushes import SequencedPush, apply_directly, replayed_payloads
+from paramserver.shard.compression.service import encoded_size
+from paramserver.shard.dense.pushes import DeltaPush, GradientPush, SequencedPush, apply_directly
 from paramserver.shard.dense.ranges import split
 from paramserver.shard.handlers.base import ShardHandlers
 from paramserver.shard.messages import (
@@ -36,8 +36,8 @@ from paramserver.shard.messages import (
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 
-_DELTA = None, 1.0, None
-"""The ranges, the scale and the learning rate of a delta, which is added as it is."""
+_DELTA = None, 1.0, None, ()
+"""The ranges, the scale, the learning rate and the rows of a delta, which is added as it is."""
 
 
 class PushHandlers(ShardHandlers):
@@ -45,29 +45,48 @@ class PushHandlers(ShardHandlers):
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
+        if request.message.is_delta:
+            return self._push_delta(request)
         if not request.message.encoded:
-            return self._decoded_push(request, None)
-        return self._after_decoding(request, 1, partial(self._decoded_push, request))
+            return self._push_gradient(request, None)
+        return self._after_decoding(request, 1, partial(self._push_gradient, request))
 
-    def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
+    def _target(self, request: Request[Push]) -> tuple[ShardTable, list[Slice]]:
+        """Return the table and the slices of a push, after the checks that any push needs."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if message.sets_rows and table.spec.size:
             raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
-        if message.is_delta and table.spec.rows:
-            raise BadMessage(f"table {table.name!r} has sparse rows, so it takes no deltas")
-        if message.is_delta and (message.ranges, message.scale, message.learning_rate) != _DELTA:
-            raise BadMessage("a delta cannot have ranges, a scale or a learning rate")
         if message.returned is not None:  # checked now, because a refused push must change nothing
             split(message.returned, [slice_.size for slice_ in slices])
+        if table.update_limit is not None:
+            table.raise_if_paused(min(slice_.n for slice_ in slices))
+        return table, slices
+
+    def _push_delta(self, request: Request[Push]) -> HandlerResult:
+        """Accept a delta. A compressed one stays so until it is added."""
+        message = request.message
+        table, slices = self._target(request)
+        if table.spec.rows or table.optimizer.name != "sgd":
+            raise BadMessage(
+                f"table {table.name!r} has rows or an optimizer, so it takes no deltas"
+            )
+        if (message.ranges, message.scale, message.learning_rate, message.rows) != _DELTA:
+            raise BadMessage("a delta cannot have ranges, a scale, a learning rate or rows")
+        if message.encoded:
+            body = self._words(request, encoded_size(table, slices))
+        else:
+            body = self._body(request, slices)
+        push = DeltaPush(table, message, slices, body)
+        return self._submit(request, push, slices, partial(self._push_delta, request))
+
+    def _push_gradient(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
+        message = request.message
+        table, slices = self._target(request)
         values, rows = self._pushed(
             request, table, slices, [message.rows], decoded, sets_rows=message.sets_rows
         )
-        if table.update_limit is not None:
-            table.raise_if_paused(min(slice_.n for slice_ in slices))
-        payloads = replayed_payloads(table, message, slices, request.body)
-        is_simple = len(slices) == 1 and not payloads
-        runner = self._applier.inline_runner(table, values.size) if is_simple else None
+        runner = self._applier.inline_runner(table, values.size) if len(slices) == 1 else None
         staleness = apply_directly(table, message, slices[0], values, runner) if runner else None
         if staleness is not None:
             outcome = PushReply(True, 0, staleness, 1, table.dedup.ticket)
@@ -75,7 +94,18 @@ class PushHandlers(ShardHandlers):
                 return self._reply(request, table, slices, outcome)
             reply = partial(self._reply, request, table, slices, outcome)
             return self._after_commit(request, table, slices, reply)
-        push = SequencedPush(table, message, slices, values, *rows, payloads=payloads)
+        push = GradientPush(table, message, slices, values, *rows)
+        return self._submit(request, push, slices, partial(self._push_gradient, request, decoded))
+
+    def _submit(
+        self,
+        request: Request[Push],
+        push: SequencedPush,
+        slices: Sequence[Slice],
+        start_over: Callable[[], HandlerResult],
+    ) -> HandlerResult:
+        """Apply what is new of a push, and reply once it is committed."""
+        table = push.table
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             reply = partial(self._applied, request, push, slices, done)
@@ -88,7 +118,7 @@ class PushHandlers(ShardHandlers):
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
         def retry(ended: bool) -> HandlerResult:
             if ended:
-                return self._decoded_push(request, decoded)
+                return start_over()
             return Response(replies.push_reply(push, committed=False))
 
         return self._reply_when(request, table, push.original_finished, retry)
@@ -134,21 +164,30 @@ class PushHandlers(ShardHandlers):
             request.require_room(body=body)
         except Overloaded:  # an error would make the worker send its push again
             return Response(outcome)
-        outcome.versions.extend(versions)  # `replace` is slow
-        return Response(outcome, body)
+        return Response(outcome.with_news(versions), body)
 
-    async def _reply_with_shadows(
+    def _reply_with_shadows(
         self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], outcome: PushReply
-    ) -> Response:
+    ) -> HandlerResult:
         message = request.message
         worker = str(PeerId(message.worker, message.incarnation))
         pull = Pull(table.name, [], None, worker=worker, shadows=message.shadows)
+
+        def with_news(pulled: Response) -> Response:
+            news = cast(PullReply, pulled.message)
+            return Response(outcome.with_news(news.versions, news.shadows), pulled.body)
+
+        async def later(pulling: Awaitable[Response]) -> Response:
+            try:
+                return with_news(await pulling)
+            except ShadowLost:
+                return Response(outcome)
+
         try:
-            pulled = await await_response(self._weights(request, pull, table, slices))
+            pulled = self._weights(request, pull, table, slices)
         except Overloaded, ShadowLost:
             return Response(outcome)
-        news = cast(PullReply, pulled.message)
-        return Response(replace(outcome, versions=news.versions, shadows=news.shadows), pulled.body)
+        return with_news(pulled) if isinstance(pulled, Response) else later(pulled)
 
 
 async def _reply_after(done: asyncio.Future[None], reply: Callable[[], HandlerResult]) -> Response:

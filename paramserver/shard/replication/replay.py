@@ -19,16 +19,20 @@ from __future__ import annotations
 import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import count
 
 import numpy as np
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory
+from paramserver.shard.compression.slices import EncodedSlice
 from paramserver.shard.dense import ranges
+from paramserver.shard.dense.deltas import Addition
 from paramserver.shard.dense.sums import Staging
-from paramserver.shard.dense.update_ops import Change, delta_change, update_ops
+from paramserver.shard.dense.update_ops import Change, update_ops
 from paramserver.shard.jobs import Job, Runners, checksum_of
+from paramserver.shard.memory import allocate
 from paramserver.shard.messages import Skips
 from paramserver.shard.replication.messages import (
     AppliedDelta,
@@ -153,7 +157,7 @@ class UpdateReplay:
             if isinstance(update, StepUpdate):
                 self._apply_step(update, runners, codec)
             else:
-                self._apply_deltas(update, runners, codec)
+                self._apply_deltas(update, codec)
         except MemoryError:
             raise OutOfMemory("out of memory while replaying an update") from None
         except NotFinite, KernelError:  # the primary had neither error
@@ -185,14 +189,17 @@ class UpdateReplay:
             end = stop
         return tree.sums[0]
 
-    def _apply_deltas(self, deltas: DeltaUpdates, runners: Runners, codec: CodecRunner) -> None:
-        slice_ = self.table.new_slice(self.index, 0)
-        slice_.restore(self.old, self.n, 0)
-        slice_.bounded = True  # the checksum catches an overflow
-        for delta, payload in zip(deltas.encoded, self.source.payload, strict=True):
-            change = delta_change(slice_, self._decode(payload, codec), delta.divisor, self.new[0])
-            Job(update_ops(self.table, [change])).run(runners)
-            slice_.publish(change.out, bounded=True)
+    def _apply_deltas(self, deltas: DeltaUpdates, codec: CodecRunner) -> None:
+        """Add the deltas one by one. The checksum catches an overflow."""
+        assert self.table.codec is not None
+        trainable = self.table.trainable_size(self.index)
+        weights = self.old[0]
+        last = self.n + len(deltas.encoded) - 1
+        for n, delta, payload in zip(count(self.n), deltas.encoded, self.source.payload):
+            encoded = EncodedSlice(self.table.codec, self.index, payload.view(np.uint8))
+            out = self.new[0] if n == last else allocate(weights.size)
+            Addition(weights, encoded, delta.divisor, out, trainable, n == 0).run(codec)
+            weights = out
 
     def _decode(self, push: Floats, codec: CodecRunner) -> Floats:
         assert self.table.codec is not None

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from paramserver.base import Notifier, aligned, precise_clock, thread_clock
+from paramserver.base import Notifier, aligned, call_in_thread, precise_clock, thread_clock
 from paramserver.client import (
     DeltaExchange,
     Distances,
@@ -146,13 +146,13 @@ class Exchanges:
             self.trainer.reporter.pending.drift = DriftReport(control.drift or 0.0, control.factor)
 
     async def _prepare(self, snapshot: FragmentSnapshot) -> tuple[PreparedDelta, int]:
-        """Compute a fragment's delta on another thread, check it, and return it with its steps."""
+        """Compute a fragment's delta, check it, and return it with its steps."""
         fragment = snapshot.fragment
-        loop = asyncio.get_running_loop()
         with self.trainer.stopwatch.measure("network"):
             await snapshot.copied
             prepare = partial(self._timed, self.exchange.prepare, fragment, stalls=False)
-            delta = await loop.run_in_executor(None, prepare)
+            is_quick = self.exchange.prepares_quickly(fragment)
+            delta = prepare() if is_quick else await call_in_thread(prepare)
         steps = [one for sent in snapshot.steps for one in sent.steps]
         self.checks.check(delta.norm, steps)
         return delta, sum(one.steps for one in steps)
@@ -194,7 +194,7 @@ class Exchanges:
         while not await self._changes.until(condition, self.trainer.spec.timeout):
             pass
 
-    # These methods block, and run on other threads.
+    # These methods block, and so run on other threads unless they are quick.
 
     def _read(self, fragment: Fragment) -> None:
         self.trainer.thread.local.read_weights(

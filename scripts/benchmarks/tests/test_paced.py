@@ -87,11 +87,11 @@ def test_pace_charges_each_step_and_makes_up_for_at_most_one(
     clock = LateClock()
     monkeypatch.setattr(sitecustomize, "time", clock)
     with (tmp_path / "log").open("ab") as log:
-        pace = sitecustomize.Pace(step_seconds=0.01, example_seconds=0.001, log=log.fileno())
+        pace = sitecustomize.Pace(step_seconds=0.005, example_seconds=0.0005, log=log.fileno())
         for call in range(100):
             start = clock.now
             clock.now += stall if call == 0 else 0.0
-            pace.finish(start, steps=2, examples=20)
+            pace.finish(start, steps=2, examples=20, slowdown=2.0)
     assert clock.now == pytest.approx(seconds)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random
 from typing import Any
 from unittest import mock
@@ -56,6 +56,7 @@ class ReplayChecker:
     def installed(self) -> Iterator[None]:
         """Observe all steps, deltas, batches, and pulls from backups."""
         log_push = pushes._log_push
+        publish_delta = pushes.DeltaPush._publish
         finish_step = StepWork.finish
         replay_all = Replicator._replay
         receive = ReplicatedTable.receive
@@ -64,12 +65,14 @@ class ReplayChecker:
         def on_push(table: ShardTable, message: Push, slices: Collection[Slice]) -> None:
             if message.is_delta:
                 self._record(table, [*slices])
-                for slice_, divisor in slices.items() if isinstance(slices, Mapping) else ():
-                    if (slice_, divisor.round) in self._rounds:
-                        self._joined.add((slice_.index, slice_.n))
-                    elif divisor.round is not None:
-                        self._rounds.add((slice_, divisor.round))
             log_push(table, message, slices)
+
+        def on_delta(push: pushes.DeltaPush, *, bounded: bool) -> None:
+            publish_delta(push, bounded=bounded)
+            for slice_, joined in push._rounds.items():
+                if (slice_, joined.pulled) in self._rounds:
+                    self._joined.add((slice_.index, slice_.n))
+                self._rounds.add((slice_, joined.pulled))
 
         def on_step(work: StepWork, job: Job) -> None:
             before = {slice_: slice_.n for slice_ in work._closing}
@@ -104,6 +107,7 @@ class ReplayChecker:
 
         with (
             mock.patch.object(pushes, "_log_push", on_push),
+            mock.patch.object(pushes.DeltaPush, "_publish", on_delta),
             mock.patch.object(StepWork, "finish", on_step),
             mock.patch.object(UpdateReplay, "_apply_step", self._faulty(UpdateReplay._apply_step)),
             mock.patch.object(

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.frameworks import is_installed
@@ -32,7 +33,7 @@ from scripts.benchmarks.suites.paced.cpu_time import cpu_row
 from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
 from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP, MLP_SETTINGS
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
-from scripts.benchmarks.suites.paced.runs import Hosts, Trainer
+from scripts.benchmarks.suites.paced.runs import Trainer
 from scripts.benchmarks.suites.paced.scenarios import CPU_SCENARIOS, MEANS, SCENARIOS, Scenario
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side, seeds_for
 from scripts.benchmarks.suites.paced.slowing import TRIAL_STEPS, find_slowdown
@@ -54,8 +55,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         meets_ddp = has_ddp and name in with_ddp
         if not (is_selected or is_in_mean or meets_ddp):
             continue
-        hosts = await _fitting_hosts(settings, journal, scenario)
-        ours, alone = await _search(settings, reporter, journal, replace(scenario, hosts=hosts))
+        async with Trainer(settings, journal, scenario.workload, scenario.hosts) as trainer:
+            if scenario.hosts.pace is not None and not settings.quick:
+                await find_slowdown(partial(_load_at, trainer))
+            hosts = trainer.hosts
+            ours, alone = await _search(settings, reporter, trainer, scenario)
         rows[name] = replace(time_row(NAME, name, ours, alone), target=scenario.target)
         if is_selected:
             reporter.add(rows[name])
@@ -74,39 +78,30 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-async def _fitting_hosts(settings: Settings, journal: Journal, scenario: Scenario) -> Hosts:
-    """Return a scenario's hosts, at a pace that leaves them enough of the machine."""
-    hosts = scenario.hosts
-    if hosts.pace is None or settings.quick:
-        return hosts
-    workload = replace(scenario.workload, rate_factor=1.0)  # so that all rates share the trials
-
-    async def load_at(factor: float) -> float:
-        async with Trainer(settings, journal, workload, hosts.slowed(factor)) as trainer:
-            return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
-
-    return hosts.slowed(await find_slowdown(load_at))
+async def _load_at(trainer: Trainer, factor: float) -> float:
+    """Slow a trainer's hosts down by ``factor``, and return how busy they then keep the machine."""
+    trainer.slow_down(factor)
+    return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
 
 
 async def _search(
-    settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
+    settings: Settings, reporter: Reporter, trainer: Trainer, scenario: Scenario
 ) -> tuple[Side, Side]:
     """Search the times for each seed, note how the runs went, and return our side and one host."""
     workload = scenario.workload
-    hosts = scenario.hosts
+    hosts = trainer.hosts
     pace = "real hosts" if hosts.pace is None else f"{1e3 * hosts.pace:g} ms per step"
     reporter.note(
         f"{scenario.name}: to a held-out {workload.metric} of {workload.quality:g}; "
         f"{workload.rate_factor:g} times the recipe's rate; {pace}, {hosts.rate / 1e6:,.1f} Mbit/s"
     )
     seeds = seeds_for(settings, len(hosts.speeds))
-    async with Trainer(settings, journal, workload, hosts) as trainer:
-        alone = Side(trainer.alone, workload, 0, quick=settings.quick)
-        ours = Side(trainer.together, workload, scenario.first, quick=settings.quick)
-        for seed in seeds:
-            reporter.show_progress(scenario.name, seed, len(seeds))
-            for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
-                reporter.note(f"  seed {seed}, {title}: {await side.search(seed)}")
+    alone = Side(trainer.alone, workload, 0, quick=settings.quick)
+    ours = Side(trainer.together, workload, scenario.first, quick=settings.quick)
+    for seed in seeds:
+        reporter.show_progress(scenario.name, seed, len(seeds))
+        for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
+            reporter.note(f"  seed {seed}, {title}: {await side.search(seed)}")
     _note_conditions(reporter, ours.records, workload.batch_size / len(hosts.speeds))
     return ours, alone
 

@@ -21,7 +21,7 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job
 from scripts.benchmarks.suites.paced.workloads import Workload
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
-from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
+from scripts.benchmarks.suites.slowlink.network import Link, equal_links, open_network
 
 ASP = {"consistency": "asp"}
 PACING = Path(__file__).with_name("pacing")
@@ -85,6 +85,9 @@ class Trainer(AsyncExitStack):
         journal: The records so far.
         workload: What to train.
         hosts: The hosts that are compared with one host.
+
+    Attributes:
+        hosts: The same, after the last `slow_down`.
     """
 
     def __init__(
@@ -94,10 +97,18 @@ class Trainer(AsyncExitStack):
         self._settings = settings
         self._journal = journal
         self._workload = workload
-        self._hosts = hosts
+        self._fastest = hosts
+        self.hosts = hosts
         self._directory = Path(self.enter_context(TemporaryDirectory(prefix="bench-")))
         self._pace_log = self._directory / "pace"
+        self._slowdown = self._directory / "slowdown"
+        self._slowdown.write_text("1")
         self._cluster: Cluster | None = None
+
+    def slow_down(self, factor: float) -> None:
+        """Let the paced hosts of later runs take ``factor`` times as long as at first."""
+        self.hosts = self._fastest.slowed(factor)
+        self._slowdown.write_text(str(factor))
 
     async def alone(self, steps: int, seed: int) -> Record:
         """Return the record of a plain run on one host.
@@ -106,7 +117,7 @@ class Trainer(AsyncExitStack):
         its seconds follow from its examples. Such a record does not depend on the machine or the pace.
         """
         job = self._workload.job(steps, seed)
-        pace = self._hosts.pace
+        pace = self.hosts.pace
 
         async def measure() -> Record:
             options = "--peers=1", f"--device={self._settings.device}"
@@ -126,14 +137,16 @@ class Trainer(AsyncExitStack):
 
         async def measure() -> Record:
             cluster = self._cluster or await self._start_cluster()
+            for host in cluster.network.hosts:
+                await cluster.network.reshape(host, Link(self.hosts.rate))
             self._pace_log.write_text("")
             async with cluster.training(self._with_data(job, steps)) as run:
                 record = await self._observe(run)
-            if self._hosts.pace is not None:
+            if self.hosts.pace is not None:
                 record["overrun"] = self._overrun(record["examples"])
             return record
 
-        description = {**self._describe(job, steps), "timed": True, "hosts": asdict(self._hosts)}
+        description = {**self._describe(job, steps), "timed": True, "hosts": asdict(self.hosts)}
         return await self._journal.get(description, measure)
 
     def _describe(self, job: Job, steps: int) -> dict[str, object]:
@@ -153,7 +166,7 @@ class Trainer(AsyncExitStack):
 
     async def _start_cluster(self) -> Cluster:
         """Start the hosts and their peers, which stay until this trainer closes."""
-        opening = open_cluster(self._settings, self._hosts, BOTH, self._pacing)
+        opening = open_cluster(self._settings, self._fastest, BOTH, self._pacing)
         cluster = await self.enter_async_context(opening)
         self._cluster = cluster
         if not self._settings.quick:
@@ -164,11 +177,12 @@ class Trainer(AsyncExitStack):
 
     def _pacing(self, pace: float) -> dict[str, str]:
         """Return the environment variables that give a worker ``pace`` seconds per whole batch."""
-        fixed = self._hosts.fixed * pace
+        fixed = self.hosts.fixed * pace
         return {
             "PYTHONPATH": str(PACING),
             "BENCH_STEP_SECONDS": str(fixed),
             "BENCH_EXAMPLE_SECONDS": str((pace - fixed) / self._workload.batch_size),
+            "BENCH_SLOWDOWN": str(self._slowdown),
             "BENCH_PACE_LOG": str(self._pace_log),
         }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from scripts.benchmarks.suites.paced import workloads
@@ -48,11 +49,15 @@ def paced_hosts(workload: Goal, speeds: tuple[float, ...], r: float) -> Hosts:
 def _paced(
     name: str, workload: Workload, speeds: tuple[float, ...] = FOUR, *, r: float = 1
 ) -> Scenario:
-    """Return a scenario on `paced_hosts`. On slow links, our side's search starts with a longer run."""
+    """Return a scenario on `paced_hosts`.
+
+    With more hosts, and on slow links, our side's search starts with a longer run.
+    """
+    first = round(math.log2(len(speeds) / 2))
     if r >= 10:
-        return Scenario(name, workload, paced_hosts(workload, speeds, r), first=2)
+        return Scenario(name, workload, paced_hosts(workload, speeds, r), first + 1)
     slowed = replace(workload, pace=FAST_LINK_SLOWDOWN * workload.pace)
-    return Scenario(name, workload, paced_hosts(slowed, speeds, r), first=1)
+    return Scenario(name, workload, paced_hosts(slowed, speeds, r), first)
 
 
 def _three_models(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:

@@ -1,8 +1,9 @@
 """Makes the workers of built-in models compute, and then wait until their pace allows a result.
 
 Python imports this module at startup if its directory is in PYTHONPATH. A call is due to last
-``$BENCH_STEP_SECONDS`` for each step and ``$BENCH_EXAMPLE_SECONDS`` for each example. It appends a line
-to the file ``$BENCH_PACE_LOG``, with its examples, the seconds that were due, and those that it lasted.
+``$BENCH_STEP_SECONDS`` for each step and ``$BENCH_EXAMPLE_SECONDS`` for each example, times the number
+in the file ``$BENCH_SLOWDOWN``. It appends a line to the file ``$BENCH_PACE_LOG``, with its examples,
+the seconds that were due, and those that it lasted.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ class Pace:
         self._log = log
         self._late = 0.0
 
-    def finish(self, start: float, steps: int, examples: int) -> None:
+    def finish(self, start: float, steps: int, examples: int, slowdown: float) -> None:
         """Sleep for what remains of a call that began at ``start``, by the monotonic clock."""
         if not examples:
             return
-        due = steps * self._step_seconds + examples * self._example_seconds
+        due = slowdown * (steps * self._step_seconds + examples * self._example_seconds)
         end = start + due - self._late
         time.sleep(max(end - time.monotonic(), 0.0))
         now = time.monotonic()
@@ -47,7 +48,7 @@ class Pace:
         os.write(self._log, f"{examples} {due} {now - start}\n".encode())
 
 
-def _pace_device(pace: Pace) -> None:
+def _pace_device(pace: Pace, slowdown_file: int) -> None:
     """Wrap the two methods with which a worker trains, and let it take its device for a GPU."""
     from nodes.builtin.learning.compute import ModelCompute
     from paramserver.client import Spacing
@@ -62,7 +63,8 @@ def _pace_device(pace: Pace) -> None:
         def call(compute: ModelCompute, *arguments: Any, **options: Any) -> StepResult:
             start = time.monotonic()
             result: StepResult = method(compute, *arguments, **options)
-            pace.finish(start, count_steps(*arguments, **options), result.examples)
+            slowdown = float(os.pread(slowdown_file, 64, 0))
+            pace.finish(start, count_steps(*arguments, **options), result.examples, slowdown)
             return result
 
         setattr(ModelCompute, name, call)
@@ -80,5 +82,6 @@ if sys.orig_argv[2:4] == ["paramserver", "worker"]:
             float(os.environ["BENCH_STEP_SECONDS"]),
             float(os.environ["BENCH_EXAMPLE_SECONDS"]),
             os.open(os.environ["BENCH_PACE_LOG"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600),
-        )
+        ),
+        os.open(os.environ["BENCH_SLOWDOWN"], os.O_RDONLY),
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock
 
@@ -12,7 +13,8 @@ import numpy as np
 import pytest
 
 from paramserver.base.arrays import Floats
-from paramserver.config.spec.table import Compression, Consistency, TableSpec
+from paramserver.config.spec.table import Compression, Consistency, Optimizer, TableSpec
+from paramserver.errors import BadMessage, NonFinite
 from paramserver.rpc.requests import Request, await_response
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.compression.slices import MAX_INLINE_SIZE, ErrorFeedback, SliceCodec
@@ -94,6 +96,59 @@ async def test_a_burst_of_pushes_is_not_held_decoded(
         await asyncio.gather(*replies)
     assert table.slices[0].weights.array[0] == -workers / microbatches
     assert max(counts) <= workers / 2
+
+
+def poisoned(halves: int) -> Callable[[np.ndarray], np.ndarray]:
+    """Return a function that gives a payload's first block a scale with these bits."""
+    return lambda payload: np.concatenate([np.array([halves], np.uint16).view("u1"), payload[2:]])
+
+
+@pytest.mark.parametrize("size", [1000, MAX_INLINE_SIZE + 1], ids=["inline", "on the thread"])
+@pytest.mark.parametrize(
+    ("damage", "weight", "error"),
+    [
+        (lambda payload: payload[:-4], 0.0, BadMessage),
+        (poisoned(1), 0.0, BadMessage),
+        (poisoned(0x7F80), 0.0, NonFinite),
+        (poisoned(0xFBFF), 3e38, NonFinite),
+    ],
+    ids=["short", "malformed", "infinite", "overflowing"],
+)
+async def test_a_refused_delta_changes_nothing_and_may_be_sent_again(
+    size: int, damage: Callable[[np.ndarray], np.ndarray], weight: float, error: type[Exception]
+) -> None:
+    spec = SPEC.model_copy(update={"size": size, "min_slice_bytes": 4 * size})
+    store = SliceStore()
+    (slice_,) = store.assign("t", spec, 0, REFS).slices.values()
+    slice_.restore([np.full(size, weight, np.float32)], 0, 0)
+    payload = SliceCodec(spec).encode(0, np.ones(size, np.float32))
+    async with running_applier() as applier:
+        shard = Shard(A, applier, store, wait=60.0)
+        with pytest.raises(error):
+            await push_delta(shard, damage(payload))
+        assert slice_.n == 0
+        await push_delta(shard, payload)
+    assert (slice_.weights.array == np.float32(weight + 1 / 4)).all()
+
+
+async def test_a_table_whose_optimizer_has_state_takes_no_deltas() -> None:
+    spec = SPEC.model_copy(update={"size": 1000, "optimizer": Optimizer(name="adam")})
+    store = SliceStore()
+    store.assign("t", spec, 0, REFS)
+    payload = SliceCodec(spec).encode(0, np.ones(spec.size, np.float32))
+    async with running_applier() as applier:
+        with pytest.raises(BadMessage, match="'t' .* takes no deltas"):
+            await push_delta(Shard(A, applier, store, wait=60.0), payload)
+
+
+async def push_delta(shard: Shard, payload: np.ndarray) -> None:
+    """Send the first push of one of four workers."""
+    message = Push(
+        "t", "w", 1, 0, 0, 1.0, [PushedSlice(0, 1, 0)], encoded=True, is_delta=True, workers=4
+    )
+    request = Request(Mock(), message, None, 1, 0)
+    request.body = payload.data
+    await await_response(shard.handlers[Push](request))
 
 
 def test_tables_share_half_of_the_free_memory() -> None:

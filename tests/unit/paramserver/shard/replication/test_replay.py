@@ -211,12 +211,6 @@ def test_deltas_beside_another_push_are_sent_as_their_result(
     assert chain.send().update is None
 
 
-def test_deltas_of_an_optimizer_with_state_are_sent_as_their_result() -> None:
-    chain = Chain("int4", NESTEROV)
-    chain.push_deltas(1)
-    assert chain.send().update is None
-
-
 def test_repeated_batch_applies_its_deltas_once() -> None:
     chain = Chain("int4")
     chain.push_deltas(2)
