@@ -10,7 +10,7 @@ import numpy as np
 import xxhash
 
 from paramserver.base import Floats
-from paramserver.shard.dense.deltas import Addition
+from paramserver.shard.dense.deltas import DeltaAddition
 from paramserver.shard.memory import allocate
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
@@ -92,7 +92,7 @@ class Call:
     bounded: bool = True
 
 
-Op = Sum | Updates | Addition | CheckBounded | Checksum | Call
+Op = Sum | Updates | DeltaAddition | CheckBounded | Checksum | Call
 
 
 class Job:
@@ -109,7 +109,7 @@ class Job:
         self._ops = ops
         self._done = 0
         self.cost = sum([_cost(op) for op in ops])
-        self.decoded = sum([op.decoded for op in ops if isinstance(op, Addition)])
+        self.decoded = sum([op.decoded for op in ops if isinstance(op, DeltaAddition)])
         self.bounded = True
 
     def __repr__(self) -> str:
@@ -127,7 +127,7 @@ class Job:
             match self._ops[self._done]:
                 case Updates() as op:
                     self.bounded &= _update(op, runners)
-                case Addition() as op:
+                case DeltaAddition() as op:
                     op.run(codec)
                     self.bounded &= _is_bounded_result(op.out)
                 case CheckBounded(arrays):
@@ -147,7 +147,7 @@ def _cost(op: Op) -> float:
     if isinstance(op, Updates):
         overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
         return sum([overhead + per_element * update.weights.size for update in op.updates])
-    if isinstance(op, Addition):
+    if isinstance(op, DeltaAddition):
         return 2 * _elementwise_cost(op.out.size)
     if isinstance(op, Call):
         return op.cost

@@ -91,7 +91,7 @@ class Round(NamedTuple):
 
 
 @dataclass(slots=True)
-class Addition:
+class DeltaAddition:
     """Adds one delta to a slice, on its primary or on a backup that replays it, and on any thread.
 
     A compressed delta is decoded, divided and added in one pass, with the same bits on every device.

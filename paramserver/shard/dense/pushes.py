@@ -26,7 +26,7 @@ from paramserver.errors import (
 from paramserver.shard.compression.slices import EncodedSlice
 from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.dense import ranges
-from paramserver.shard.dense.deltas import Addition, Round, choose_divisor
+from paramserver.shard.dense.deltas import DeltaAddition, Round, choose_divisor
 from paramserver.shard.dense.update_ops import Change, is_idle, plan_rows, update_ops
 from paramserver.shard.jobs import Checksum, Job, Op
 from paramserver.shard.messages import Push, Ranges
@@ -297,7 +297,7 @@ class DeltaPush(SequencedPush):
         self._codec = codec = table.codec if message.encoded else None
         sizes = [codec.sizes[s.index] // body.itemsize if codec else s.size for s in slices]
         self._bodies = _divide(body, slices, sizes)
-        self._additions: dict[Slice, Addition] = {}
+        self._additions: dict[Slice, DeltaAddition] = {}
         self._rounds: dict[Slice, Round] = {}  # as they will be after the push
         self._replayed: dict[Slice, tuple[Floats, Checksum]] = {}  # what the backups get instead
         super().__init__(table, message, slices)
@@ -307,7 +307,7 @@ class DeltaPush(SequencedPush):
         self._additions = {slice_: self._plan(slice_) for slice_ in self.new}
         return Job([*self._additions.values(), *[check for _, check in self._replayed.values()]])
 
-    def _plan(self, slice_: Slice) -> Addition:
+    def _plan(self, slice_: Slice) -> DeltaAddition:
         """Plan the addition to one slice, which no other work may precede any more."""
         table = self.table
         message = self._message
@@ -320,7 +320,9 @@ class DeltaPush(SequencedPush):
         delta = EncodedSlice(self._codec, index, body.view(np.uint8)) if self._codec else body
         out = table.buffers.empty(slice_.size)
         trainable = table.trainable_size(index)
-        addition = Addition(slice_.weights.array, delta, divisor, out, trainable, slice_.n == 0)
+        addition = DeltaAddition(
+            slice_.weights.array, delta, divisor, out, trainable, slice_.n == 0
+        )
         if pulled is not None:
             addition.added = table.buffers.empty(slice_.size)[:trainable]
             addition.earlier = slice_.rounds[pulled].added if pulled in slice_.rounds else None

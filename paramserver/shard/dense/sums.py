@@ -289,7 +289,7 @@ class StepSums:
             return
         for operand in node.operands:
             self._plan(operand, buffers, inputs, ops)
-        # Addition is commutative, so either operand's buffer can take the result.
+        # DeltaAddition is commutative, so either operand's buffer can take the result.
         target = next((operand for operand in node.operands if operand.buffer is not None), None)
         if target is None:
             node.buffer = next(buffers)

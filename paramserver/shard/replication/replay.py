@@ -28,7 +28,7 @@ from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.compression.slices import EncodedSlice
 from paramserver.shard.dense import ranges
-from paramserver.shard.dense.deltas import Addition
+from paramserver.shard.dense.deltas import DeltaAddition
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.dense.update_ops import Change, update_ops
 from paramserver.shard.jobs import Job, Runners, checksum_of
@@ -198,7 +198,7 @@ class UpdateReplay:
         for n, delta, payload in zip(count(self.n), deltas.encoded, self.source.payload):
             encoded = EncodedSlice(self.table.codec, self.index, payload.view(np.uint8))
             out = self.new[0] if n == last else allocate(weights.size)
-            Addition(weights, encoded, delta.divisor, out, trainable, n == 0).run(codec)
+            DeltaAddition(weights, encoded, delta.divisor, out, trainable, n == 0).run(codec)
             weights = out
 
     def _decode(self, push: Floats, codec: CodecRunner) -> Floats:

@@ -29,7 +29,7 @@ from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Evaluate
 from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.dense import pushes
-from paramserver.shard.dense.deltas import Divisor
+from paramserver.shard.dense.deltas import DeltaAddition
 from paramserver.shard.messages import Push
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
@@ -122,7 +122,7 @@ class Ledger:
         push = DeltaExchange.push
         publish = Slice.publish
         log_push = pushes._log_push
-        divisor_of = pushes._divisor_of
+        plan = pushes.DeltaPush._plan
         start_pass = TableRun._evaluate
         evaluate = RunWorker._evaluate
 
@@ -147,8 +147,10 @@ class Ledger:
             self._events["pushes of a fragment"] += len(fragment.slices) < len(self._spans)
             return result
 
-        def mixed_divisor(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> Divisor:
-            return divisor_of(table, replace(message, workers=_workers_of(message)), slice_, pulled)
+        def mixed_plan(work: pushes.DeltaPush, slice_: Slice) -> DeltaAddition:
+            mixed = replace(work._message, workers=_workers_of(work._message))
+            with mock.patch.object(work, "_message", mixed):
+                return plan(work, slice_)
 
         def on_publish(slice_: Slice, array: Floats, **options: bool) -> None:
             self._before[slice_] = slice_.weights.array.copy()
@@ -175,7 +177,8 @@ class Ledger:
         with (
             mock.patch.object(DeltaExchange, "push", on_push),
             mock.patch.object(Slice, "publish", on_publish),
-            mock.patch.multiple(pushes, _log_push=on_applied, _divisor_of=mixed_divisor),
+            mock.patch.object(pushes, "_log_push", on_applied),
+            mock.patch.object(pushes.DeltaPush, "_plan", mixed_plan),
             mock.patch.object(TableRun, "_evaluate", on_pass),
             mock.patch.object(RunWorker, "_evaluate", on_evaluate),
         ):
