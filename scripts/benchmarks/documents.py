@@ -20,7 +20,6 @@ from scripts.benchmarks.harness.records import (
     read_tables,
     series_of,
 )
-from scripts.benchmarks.suites.paced.pytorch.scenarios import MLP, TRANSFORMER
 
 DOCUMENTS = ("README.md", "docs/concepts/performance.md")
 BLOCK = re.compile(r"(<!-- results (\S+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
@@ -30,12 +29,8 @@ CONDITIONS = "conditions"
 """The block that states the processor, the commits and the rounds instead of a table."""
 MAX_DIFFERENCE = 0.15
 """If the ratios of two runs differ by more than this fraction, a table shows both."""
-RACES = (
-    ("The built-in MLP, r = 1", MLP, "paced", "4-hosts/r1/mnist"),
-    ("A transformer script, r = 1", TRANSFORMER, "paced-scripts", "4-hosts/r1/transformer"),
-    ("The same script, r = 10", TRANSFORMER, "paced-scripts", "4-hosts/r10/transformer"),
-)
-"""The title, the goal, the suite and the case of each panel in the README's plot."""
+HOSTS = (1, 2, 4, 8, 16)
+"""The axis of the README's plot. Each line has the points that are published."""
 
 
 def update_documents(root: Path) -> None:
@@ -52,14 +47,33 @@ def draw_plots(root: Path) -> dict[Path, str]:
     records = published_records(root)
     by_hosts = {count: records[f"hosts ddp/{count}-hosts/script"] for count in (1, 2, 4, 8)}
     kills = records["torch kills/goodput/torchrun"]
-    races = [
-        plots.Race(title, goal.quality, records[f"{suite} {case}"], records[f"{suite} ddp/{case}"])
-        for title, goal, suite, case in RACES
-    ]
     return {
-        root / PLOTS / "loss-over-time.svg": plots.loss_over_time(races),
+        root / PLOTS / "gain-by-hosts.svg": plots.gain_by_hosts(_gains(records), HOSTS),
         root / PLOTS / "speed-by-hosts.svg": plots.speed_by_hosts(by_hosts),
         root / PLOTS / "progress-through-failures.svg": plots.progress_through_failures(kills),
+    }
+
+
+def _gains(records: Mapping[str, Record]) -> dict[str, list[plots.Gains]]:
+    """Return the lines of the README's plot, by the title of their panel."""
+
+    def ratios(prefix: str) -> dict[int, float]:
+        keys = {count: f"{prefix}{count}-hosts/r1/mean" for count in HOSTS}
+        return {count: records[key].ratio for count, key in keys.items() if key in records}
+
+    scripts = ratios("paced-scripts ")
+    # A row against DDP has the same runs on our side as that against one host.
+    ddp = {count: scripts[count] / ratio for count, ratio in ratios("paced-scripts ddp/").items()}
+    low_rate = ratios("paced low-rate/")
+    return {
+        "Built-in models": [
+            plots.Gains("at a tenth of the best rate", "^-", plots.LOW_RATE_COLOR, low_rate),
+            plots.Gains("at one host's best rate", "o-", plots.OURS_COLOR, ratios("paced ")),
+        ],
+        "PyTorch scripts, at one host's best rate": [
+            plots.Gains("paramserver", "o-", plots.OURS_COLOR, scripts),
+            plots.Gains("DDP at its best", "s--", plots.DDP_COLOR, ddp),
+        ],
     }
 
 
@@ -133,7 +147,7 @@ def _format_ratio(record: Record) -> str:
     """Format a result's ratio, or its range if it did not repeat, followed by its caveats."""
     low, high = sorted([record.ratio, record.second_ratio or record.ratio])
     shown = [low, high] if high > low * (1 + MAX_DIFFERENCE) else [record.ratio]
-    text = " to ".join(f"{ratio:.0f}" if ratio >= 10 else f"{ratio:.2f}" for ratio in shown)
+    text = " to ".join(f"{ratio:.1f}" if ratio >= 10 else f"{ratio:.2f}" for ratio in shown)
     if record.caveats:
         text += f" ({', '.join(record.caveats)})"
     return text

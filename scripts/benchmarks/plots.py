@@ -13,7 +13,7 @@ from scripts.benchmarks.harness.records import Record
 
 OURS_COLOR = "#0072b2"
 DDP_COLOR = "#d55e00"
-ONE_HOST_COLOR = "#222222"
+LOW_RATE_COLOR = "#009e73"
 GUIDE_COLOR = "#666666"
 STYLE = {
     "figure.figsize": (7.2, 3.6),
@@ -30,44 +30,41 @@ STYLE = {
 }
 
 
-class Race(NamedTuple):
-    """One panel of `loss_over_time`.
+class Gains(NamedTuple):
+    """One line of `gain_by_hosts`.
 
     Attributes:
-        title: What is trained, and on which link.
-        quality: The loss to reach.
-        against_one_host: The result that has our curve and that of one host.
-        against_ddp: The result that has DDP's curve.
+        label: Who trains, and how.
+        style: Its marker and dashes, in Matplotlib's notation.
+        color: Its color.
+        by_hosts: How many times as soon as one host each number of hosts reaches the loss.
     """
 
-    title: str
-    quality: float
-    against_one_host: Record
-    against_ddp: Record
+    label: str
+    style: str
+    color: str
+    by_hosts: Mapping[int, float]
 
 
-def loss_over_time(races: Sequence[Race]) -> str:
-    """Plot each side's final loss over the duration of its runs, with one panel for each race."""
+def gain_by_hosts(panels: Mapping[str, Sequence[Gains]], hosts: Sequence[int]) -> str:
+    """Plot the gains over one host at these numbers of ``hosts``, with a panel for each title."""
     with matplotlib.style.context(STYLE, after_reset=True):
-        figure = Figure(figsize=(3.2 * len(races), 3.2), layout="constrained")
-        for number, race in enumerate(races, 1):
-            axes = figure.add_subplot(1, len(races), number)
-            sides = [
-                ("one host", race.against_one_host.other_curve, "^-.", ONE_HOST_COLOR),
-                ("DDP at its best, four hosts", race.against_ddp.other_curve, "s--", DDP_COLOR),
-                ("paramserver, four hosts", race.against_one_host.ours_curve, "o-", OURS_COLOR),
-            ]
-            for name, curve, style, color in sides:
-                seconds, losses = zip(*curve, strict=True)
-                axes.plot(seconds, losses, style, color=color, label=name, markersize=4)
-            axes.axhline(race.quality, color=GUIDE_COLOR, linestyle=":", label="the loss to reach")
-            axes.set_title(race.title)
-            axes.set_xlabel("Seconds of training")
-            axes.set_xlim(left=0)
-        figure.suptitle("Emulated hosts: two CPU cores stand in for the GPUs and their Ethernet")
-        figure.axes[0].set_ylabel("Held-out loss")
-        handles, labels = figure.axes[0].get_legend_handles_labels()
-        figure.legend(handles, labels, loc="outside lower center", ncols=len(labels))
+        figure = Figure(figsize=(4.4 * len(panels), 3.6), layout="constrained")
+        for number, (title, lines) in enumerate(panels.items(), 1):
+            axes = figure.add_subplot(1, len(panels), number)
+            axes.loglog(hosts, hosts, ":", color=GUIDE_COLOR, label="linear")
+            for label, style, color, by_hosts in lines:
+                axes.plot([1, *by_hosts], [1, *by_hosts.values()], style, color=color, label=label)
+            axes.set_title(title)
+            axes.set_xlabel("Hosts")
+            axes.minorticks_off()
+            for axis in axes.xaxis, axes.yaxis:
+                axis.set_ticks(hosts, map(str, hosts))
+            axes.legend(loc="upper left")
+        figure.suptitle(
+            "Emulated hosts at r = 1: two CPU cores stand in for the GPUs and their Ethernet"
+        )
+        figure.axes[0].set_ylabel("Times as soon as one host")
         return _to_svg(figure)
 
 

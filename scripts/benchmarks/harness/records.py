@@ -28,7 +28,6 @@ GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]
 """Maps "SUITE CASE" to the descriptions of the workload and of the baseline."""
-Curve = tuple[tuple[float, float], ...]
 PLOTTED_FIELDS = ("ours_timelines", "other_timelines")
 """The fields of `Record` that come from a row's metadata."""
 
@@ -69,8 +68,6 @@ class Record(BaseModel):
     caveats: tuple[str, ...] = ()
     ours_timelines: tuple[Timeline, ...] = ()
     other_timelines: tuple[Timeline, ...] = ()
-    ours_curve: Curve = ()
-    other_curve: Curve = ()
 
 
 def required_rounds(suite: str) -> int:
