@@ -217,14 +217,17 @@ class ShardTable:
                     chain_version=-1,
                 )
 
-    def trainable_size(self, index: int) -> int:
-        """Return the number of trainable weights in a slice; they precede non-trainable state."""
-        start, stop = self.bounds[index : index + 2]
-        return max(min(self.spec.size - self.spec.state, stop) - start, 0)
+    def trainable_size(self, index: int, size: int) -> int:
+        """Return the trainable weights among ``size`` elements from the start of slice ``index``.
+
+        They precede non-trainable state. A burst treats the whole table as its first slice.
+        """
+        trainable = self.spec.size - self.spec.state
+        return min(max(trainable - self.bounds[index], 0), size)
 
     def trainable_ranges(self, slice_: Slice) -> list[tuple[int, int]]:
         """Return the ``(start, stop)`` ranges within a slice that its next update optimizes."""
-        size = self.trainable_size(slice_.index)
+        size = self.trainable_size(slice_.index, slice_.size)
         offset = self.bounds[slice_.index]
         phase = self.spec.optimizer.phase_at(slice_.n)
         if phase is None or phase.trainable is None:

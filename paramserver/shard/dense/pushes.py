@@ -319,7 +319,7 @@ class DeltaPush(SequencedPush):
         body = self._bodies[slice_]
         delta = EncodedSlice(self._codec, index, body.view(np.uint8)) if self._codec else body
         out = table.buffers.empty(slice_.size)
-        trainable = table.trainable_size(index)
+        trainable = table.trainable_size(index, slice_.size)
         addition = DeltaAddition(
             slice_.weights.array, delta, divisor, out, trainable, slice_.n == 0
         )

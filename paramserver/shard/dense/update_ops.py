@@ -121,7 +121,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             momentum=0.0 if change.is_stale else momentum,
             addend=change.addend,
         )
-        weights = table.trainable_size(slice_.index) if has_state else slice_.size
+        weights = table.trainable_size(slice_.index, slice_.size) if has_state else slice_.size
         if weights < slice_.size:
             rest = _subrange(update, weights, slice_.size)
             scale = change.scale if change.state_scale is None else change.state_scale

@@ -192,8 +192,8 @@ class UpdateReplay:
     def _apply_deltas(self, deltas: DeltaUpdates, codec: CodecRunner) -> None:
         """Add the deltas one by one. The checksum catches an overflow."""
         assert self.table.codec is not None
-        trainable = self.table.trainable_size(self.index)
         weights = self.old[0]
+        trainable = self.table.trainable_size(self.index, weights.size)
         last = self.n + len(deltas.encoded) - 1
         for n, delta, payload in zip(count(self.n), deltas.encoded, self.source.payload):
             encoded = EncodedSlice(self.table.codec, self.index, payload.view(np.uint8))
