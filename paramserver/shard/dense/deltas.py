@@ -94,7 +94,7 @@ class Round(NamedTuple):
 class DeltaAddition:
     """Adds one delta to a slice, on its primary or on a backup that replays it, and on any thread.
 
-    A compressed delta is decoded, divided and added in one pass, with the same bits on every device.
+    A compressed delta is decoded, divided and added in one pass, bit-identically on every device.
 
     Attributes:
         weights: The slice's weights.

@@ -9,6 +9,7 @@ rule of `paramserver.shard.dense.deltas`, and adds.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -104,7 +105,7 @@ def apply_directly(
     return staleness
 
 
-class SequencedPush(Work):
+class SequencedPush(Work, ABC):
     """Work that applies an SSP or ASP push atomically to the slices that do not have it yet.
 
     Attributes:
@@ -163,13 +164,13 @@ class SequencedPush(Work):
         in_flight = self.table.dedup.in_flight(self.worker, self._message.sequence)
         return not in_flight & self.in_flight_mask
 
+    @abstractmethod
     def _publish(self, *, bounded: bool) -> None:
         """Publish the results of the job."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _free(self) -> None:
         """Drop the push's arrays, because its reply may wait long for the commit."""
-        raise NotImplementedError
 
     def finish(self, job: Job) -> None:
         """Publish the new weights, and record the push as applied along with its staleness."""
