@@ -240,6 +240,6 @@ def _all_outputs(predicate: Callable[[np.ndarray], bool], updates: Sequence[Upda
     """Return True if `predicate` holds for every array that the updates wrote."""
     for update in updates:
         for array in (update.out, *update.state):
-            if not predicate(array.reshape(-1)):
+            if not predicate(array if array.ndim == 1 else array.reshape(-1)):
                 return False
     return True

@@ -6,6 +6,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     timing            the timeouts and intervals of all protocols, and how they relate
     clock             a clock that leaves out the pauses of this process
     waiting, loop     backoff, conditions and task cancellation; running the event loop
+    busy_wait         decides when a short wait polls instead of sleeping
     serial_executor   a thread that runs an event loop's blocking calls in order
     threads           threads for blocking calls
     identity          the names and incarnations of peers
@@ -40,7 +41,9 @@ if TYPE_CHECKING:
         numpy_dtype,
         to_builtin,
         to_scalar,
+        uninitialized,
     )
+    from paramserver.base.busy_wait import BusyWait
     from paramserver.base.clock import Clock, PauseAwareClock
     from paramserver.base.counts import Count, MeanAndMax
     from paramserver.base.csv_rows import escape_formula, format_csv_row

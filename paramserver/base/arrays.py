@@ -14,12 +14,19 @@ Doubles = npt.NDArray[np.float64]
 
 ALIGNMENT = 128
 """Alignment of array memory, in bytes."""
+MIN_ALIGNED_SIZE = 1 << 12
+"""The size, in elements, below which aligning an array takes longer than any pass over it."""
 
 
 def aligned(count: int) -> Floats:
     """Return an uninitialized float32 array of shape [count], aligned to `ALIGNMENT` bytes."""
     raw = np.empty(count * 4 + ALIGNMENT, dtype=np.uint8)
     return np.frombuffer(raw, np.float32, count, -address_of(raw.data) % ALIGNMENT)
+
+
+def uninitialized(count: int) -> Floats:
+    """Return an array like `aligned`, for code that alignment only speeds up. A small one lacks it."""
+    return np.empty(count, np.float32) if count < MIN_ALIGNED_SIZE else aligned(count)
 
 
 def address_of(memory: memoryview) -> int:

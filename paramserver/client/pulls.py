@@ -30,8 +30,7 @@ async def pull_slices(
         raise DeadlineExceeded(
             f"after {router.timeout:g} s table {router.table!r} {buffer.not_ready}"
         )
-    steps: list[int] = buffer.steps.tolist()
-    return steps if slices is None else [steps[index] for index in slices]
+    return buffer.steps if slices is None else [buffer.steps[index] for index in slices]
 
 
 async def pull_into(

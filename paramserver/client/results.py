@@ -6,10 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import numpy as np
-import numpy.typing as npt
-
-from paramserver.base import aligned
+from paramserver.base import aligned, uninitialized
 from paramserver.client.selection import ElementSelection
 from paramserver.config import TableSpec
 from paramserver.shard import ArrayPool
@@ -22,13 +19,14 @@ MIN_REUSED_SIZE = 1 << 20
 class PulledTable:
     """A reusable buffer for pulling a table.
 
-    With a ``pool``, a large whole table gets the memory of earlier weights that nobody refers to.
+    A buffer for a user's result has a ``pool``, from which a large whole table gets the memory of
+    earlier weights that nobody refers to. Any other is aligned for a device.
 
     Attributes:
         selection: The elements to pull, or None for all.
         weights: float32 [size], or the selected elements, packed.
-        versions: The update count of each slice, int64 [slices].
-        steps: The BSP step of each slice, int64 [slices].
+        versions: The update count of each slice.
+        steps: The BSP step of each slice.
         committed: All BSP steps below this one were committed on every slice when it was pulled.
         not_ready: If the last pull returned no weights, the reason that a shard gave.
     """
@@ -39,15 +37,16 @@ class PulledTable:
         selection: ElementSelection | None = None,
         pool: ArrayPool | None = None,
     ) -> None:
-        slices = spec.slices
         self.selection = selection
         size = spec.size if selection is None else selection.size
-        if size >= MIN_REUSED_SIZE and selection is None and pool is not None:
+        if pool is None:
+            self.weights = aligned(size)
+        elif size >= MIN_REUSED_SIZE and selection is None:
             self.weights = pool.empty(size)
         else:
-            self.weights = aligned(size)
-        self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
-        self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
+            self.weights = uninitialized(size)
+        self.versions = [0] * spec.slices
+        self.steps = self.versions.copy()
         self.committed = 0
         self.not_ready = ""
 
@@ -67,9 +66,13 @@ class PulledTable:
             self.versions[index] = version.n
             self.steps[index] = version.step
 
+    def invalidate(self) -> None:
+        """Record that no slice holds the weights of any step."""
+        self.steps = [-1] * len(self.steps)
+
     def is_at_step(self, step: int) -> bool:
         """Return True if every slice holds the weights from the start of ``step``."""
-        return set(self.steps.tolist()) == {step}
+        return set(self.steps) == {step}
 
 
 class PublishedVersion(NamedTuple):

@@ -266,7 +266,7 @@ class StepPush:
         self._norm = None
         self._committed.clear()
         if self._into is not None:
-            self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
+            self._into.invalidate()  # a failure may leave any slice partly overwritten
         await self._round()
         held = self._held
         if self._open:

@@ -224,16 +224,14 @@ class TableClient:
         self, buffer: PulledTable, wanted: Wanted | None, slices: Sequence[int] | None
     ) -> Any:
         """Remember the versions of the pulled ``slices``, and return the weights in their structure."""
-        spec = self._layout.spec
-        versions: list[int] = buffer.versions.tolist()
         if slices is None:
-            self._pulled = self._origin = versions
-            self._step = min(buffer.steps.tolist())
+            self._pulled = self._origin = buffer.versions
+            self._step = min(buffer.steps)
         else:
-            self._record_some(
-                {index: versions[index] for index in slices}, int(buffer.steps[slices].min())
-            )
+            step = min(buffer.steps[index] for index in slices)
+            self._record_some({index: buffer.versions[index] for index in slices}, step)
         if self._delta_bases and wanted is None:
+            spec = self._layout.spec
             self.drift_control.norm = euclidean_norm(buffer.weights[: spec.size - spec.state])
         return self._layout.unflatten(buffer.weights, wanted)
 
@@ -636,14 +634,13 @@ class TableClient:
             Evicted: This worker was evicted from the run.
             ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
         """
-        count = self.router.entry.slices
         scale = check_number("scale", scale)
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
-        payload = RowPayload(self.name, rows, count) if rows else None
-        versions = computed_from or self._pulled or [0] * count
+        payload = RowPayload(self.name, rows, self.router.entry.slices) if rows else None
+        versions = computed_from or self._pulled or [0] * self.router.entry.slices
         if is_delta:
-            self._count_workers(slices or range(count), versions)
+            self._count_workers(slices or range(len(versions)), versions)
         window = self._window
         sequence = await window.open()
         push = NumberedPush(

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import math
 import os
+import selectors
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -24,6 +25,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, cast
 
+from paramserver.base import BusyWait
 from paramserver.client.connect import Client
 from paramserver.client.signals import DeferredSignals
 from paramserver.cluster import CLIENT_CLOSED_MESSAGE
@@ -38,17 +40,51 @@ LINGER = 0.05
 """Seconds for which nobody runs an idle event loop after a call. A ping allows ten times as long."""
 
 
+class _PollingSelector(selectors.DefaultSelector):
+    """A selector that does not sleep while a caller's wait for its ``reply`` is likely to be short."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reply = BusyWait()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        while timeout != 0 and self.reply.should_poll():
+            if events := super().select(0):
+                return events
+        return super().select(timeout)
+
+
 class _CallersLoop(asyncio.SelectorEventLoop):
     """An event loop that serves a request and its reply in one pass, where `run_forever` takes three.
 
     It uses the hooks that asyncio has for subclasses that drive the loop themselves.
     """
 
+    time = staticmethod(time.monotonic)
+
+    def __init__(self) -> None:
+        super().__init__(_PollingSelector())
+        self._created = self._ended = 0  # the tasks so far, and when only one was last left
+
+    def create_task(self, *args: Any, **options: Any) -> Any:
+        task = super().create_task(*args, **options)
+        self._created += 1
+        return task
+
+    def has_second_task(self) -> bool:
+        """Return True if two tasks are running. Listing them is slow, and most calls create none."""
+        created = self._created
+        if self._ended < created and len(asyncio.all_tasks(self)) > 1:
+            return True
+        self._ended = created
+        return False
+
     def run_after(self: Any, start: Callable[[], None]) -> None:
         """Call ``start`` within the loop, and then run it until it is stopped."""
         self._run_forever_setup()
         try:
             start()
+            self._selector.reply.begin()
             while True:
                 self._run_once()
                 # The task whose reply has just arrived need not wait for another poll.
@@ -58,6 +94,7 @@ class _CallersLoop(asyncio.SelectorEventLoop):
                 if self._stopping:
                     break
         finally:
+            self._selector.reply.end()
             self._run_forever_cleanup()
 
 
@@ -134,7 +171,7 @@ class ClientThread:
             self._calls.add(call)
             if not self._run_here(call) and not self._schedule(self._start, call):
                 self._end(call)
-            while not call.running.acquire(timeout=timeout):
+            while call in self._calls and not call.running.acquire(timeout=timeout):
                 if not self._is_responsive(timeout) and call in self._calls:
                     raise DeadlineExceeded(f"the client thread was blocked for {timeout:g} s")
         except BaseException:
@@ -229,7 +266,7 @@ class ClientThread:
 
     def _has_work(self) -> bool:
         """Return True if the loop has more to do than to keep its connections open."""
-        return bool(self._calls) or self._closing or len(asyncio.all_tasks(self._loop)) > 1
+        return bool(self._calls) or self._closing or self._loop.has_second_task()
 
     # On the event loop
 

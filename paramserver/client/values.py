@@ -367,7 +367,7 @@ def check_number(
         UserError: The argument is not a number from ``low`` to ``high``.
     """
     value = number if type(number) is float else to_scalar(number)
-    if not isinstance(value, int | float) or not low <= value <= high:
+    if not isinstance(value, (int, float)) or not low <= value <= high:
         raise UserError(
             f"{name} must be a finite number from {low:g} to {high:g}, not {number!r:.50}"
         )

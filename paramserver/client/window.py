@@ -24,23 +24,17 @@ class PushWindow:
 
     Attributes:
         opened: The number of pushes that have been given a number, and so the next push's number.
+        acknowledged_below: The number below which no push will be sent again, so that the shards may
+            forget them. With pushes 7 and 9 in flight and push 8 acknowledged, it is 7.
         progressed_at: The event loop time at which a push was last acknowledged.
         ticket: The highest ticket that a shard has issued to the handle.
     """
 
     def __init__(self) -> None:
-        self.opened = self.ticket = 0
+        self.opened = self.acknowledged_below = self.ticket = 0
         self.progressed_at = -math.inf
         self._in_flight: dict[int, None] = {}  # oldest first
         self._waiting: deque[asyncio.Future[int]] = deque()
-
-    @property
-    def acknowledged_below(self) -> int:
-        """The number below which no push will be sent again, so that the shards may forget them.
-
-        With pushes 7 and 9 in flight and push 8 acknowledged, it is 7.
-        """
-        return next(iter(self._in_flight), self.opened)
 
     async def open(self) -> int:
         """Wait until another push may be sent, and return its number. The caller must `close` it.
@@ -64,6 +58,7 @@ class PushWindow:
     def close(self, sequence: int) -> None:
         """Record that push ``sequence`` is acknowledged or abandoned, and let waiting pushes start."""
         del self._in_flight[sequence]
+        self.acknowledged_below = next(iter(self._in_flight), self.opened)
         while self._waiting and self._has_room:
             turn = self._waiting.popleft()
             if not turn.done():

@@ -244,8 +244,7 @@ def handshake_error(failure: Failure) -> ParamserverError:
 
 def byte_view(piece: Buffer) -> memoryview:
     """Return a one-dimensional byte view of any contiguous buffer."""
-    view = memoryview(piece)
-    return view if view.format == "B" and view.ndim == 1 else view.cast("B")
+    return memoryview(piece).cast("B")
 
 
 def copy_bytes(target: memoryview, source: memoryview) -> None:

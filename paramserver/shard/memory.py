@@ -26,7 +26,7 @@ import weakref
 
 import numpy as np
 
-from paramserver.base import Floats, aligned
+from paramserver.base import Floats, uninitialized
 from paramserver.errors import OutOfMemory
 from paramserver.rpc import ARENA
 
@@ -38,7 +38,7 @@ From this size on, the C allocator may return a freed array's pages to the opera
 
 
 def allocate(size: int, shared: bool = False) -> Floats:
-    """Return an uninitialized, aligned float32 array of ``size`` elements.
+    """Return an uninitialized float32 array of ``size`` elements.
 
     If ``shared`` is True, the transport can pass the array by reference to processes on this host.
 
@@ -46,7 +46,7 @@ def allocate(size: int, shared: bool = False) -> Floats:
         OutOfMemory: The allocation failed.
     """
     try:
-        return ARENA.allocate(size) if shared else aligned(size)
+        return ARENA.allocate(size) if shared else uninitialized(size)
     except MemoryError as error:
         raise OutOfMemory(
             f"this peer cannot allocate {size * 4} more bytes: start another shard to spread the slices"
@@ -114,7 +114,7 @@ class ArrayPool:
         return sum(map(len, self._free.values()))
 
     def empty(self, size: int) -> Floats:
-        """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
+        """Return an uninitialized array of ``size`` elements, or raise `OutOfMemory`."""
         free = self._free.setdefault((size, self.shared), [])
         unused = free or self.reserve.get(size)
         memory = unused.pop() if unused else allocate(size, self.shared)
@@ -123,7 +123,7 @@ class ArrayPool:
         return np.asarray(ArrayBase(memory, free, self.capacity))
 
     def copy(self, values: Floats) -> Floats:
-        """Return an aligned copy of an array, or raise `OutOfMemory`."""
+        """Return a copy of an array, or raise `OutOfMemory`."""
         copy = self.empty(values.size)
         copy[:] = values
         return copy

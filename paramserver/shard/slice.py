@@ -281,7 +281,8 @@ class Slice(SliceState):
         if self.current is not None:
             assert backup.current is None
             return
-        vars(self).update(vars(backup))
+        for name, value in vars(backup).items():  # `vars(self)` would slow down every later access
+            setattr(self, name, value)
         self.rows = backup.rows or rows
         self.last_update = None
         if self.rows is not None and backup.current is not None:

@@ -80,6 +80,7 @@ class ShardTable:
     ) -> None:
         self.memory = memory or RowMemory()
         self.name = name
+        self.label = f"table {name!r}"
         self.spec = spec
         self.attempt = attempt
         self.has_steps = spec.consistency == "bsp"

@@ -77,7 +77,7 @@ class WeightPrefetcher:
         If ``clear`` is True, its old contents are marked as invalid.
         """
         if clear:
-            self._back.steps.fill(NO_WEIGHTS)
+            self._back.invalidate()
         return self._back
 
     async def pull_committed(self, step: int) -> bool:

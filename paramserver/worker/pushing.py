@@ -59,7 +59,7 @@ class PushingTrainer(Trainer):
         if self.spec.table.compression is not None and result.finite:
             with self.stopwatch.measure("network"):
                 values = await self.thread.run(self.table.encode, update)
-        return PreparedPush(result, values, self.prefetcher.front.versions.tolist(), rows)
+        return PreparedPush(result, values, self.prefetcher.front.versions.copy(), rows)
 
     async def push(self, work: TrainRange, span: Span, update: PreparedPush) -> bool:
         """Push an update and add it to the pending report; return False if it was refused.

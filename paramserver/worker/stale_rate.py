@@ -44,7 +44,7 @@ class StaleRate:
     def record_pull(self, work: TrainRange, pulled: PulledTable) -> bool:
         """Adjust the factor to the newly ``pulled`` weights; return False if there is none."""
         control = self.control
-        rate, momentum = self._scheduled(work, int(pulled.versions.min()))
+        rate, momentum = self._scheduled(work, min(pulled.versions))
         self._highest_rate = max(self._highest_rate, rate)
         control.set_workers(min(work.workers, 1 / (1 - momentum)), normalizes=False)
         previous = self._previous

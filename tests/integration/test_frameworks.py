@@ -58,7 +58,7 @@ async def count_updates(table: TableClient) -> set[int]:
     """Return the distinct numbers of updates that the table's slices have applied."""
     pulled = PulledTable(TableSpec(size=table.size))
     assert await table.pull_into(pulled, step=None, timeout=30)
-    return set(pulled.versions.tolist())
+    return set(pulled.versions)
 
 
 def parse_accuracy(stdout: str) -> float:

@@ -129,8 +129,8 @@ class Rig:
         buffer = await self.weights(step)
         while step < steps:
             if not buffer.is_at_step(step):  # the others are ahead, so this share was not needed
-                assert buffer.steps.min() > step, f"step {step} was not retained: {buffer.steps}"
-                step = int(buffer.steps.min())
+                assert min(buffer.steps) > step, f"step {step} was not retained: {buffer.steps}"
+                step = min(buffer.steps)
                 buffer = await self.weights(step)
                 continue
             await asyncio.sleep(self.fabric.loop.random.uniform(0, 0.05))
@@ -353,7 +353,7 @@ def test_primaries_are_lost_with_the_only_worker_that_had_their_early_reply(
             member.crash(silently=False)
         await asyncio.sleep(3.0)
         state = await rig.weights(None)
-        assert (state.steps.min(), state.steps.max(), state.committed) == (1, 3, 1)
+        assert (min(state.steps), max(state.steps), state.committed) == (1, 3, 1)
         await asyncio.gather(rig.work(Span(0, 1), 5, step=1), rig.work(Span(1, 5), 5, step=1))
         return await rig.result(5)
 

@@ -157,8 +157,9 @@ class ReferenceOptimizer:
 
     def _apply(self, update: Update) -> None:
         c = self._coefficients(update)
-        for array, old in zip(update.state, update.old_state, strict=False):
-            np.copyto(array, old)
+        if update.old_state:
+            for array, old in zip(update.state, update.old_state, strict=True):
+                np.copyto(array, old)
         arrays = (update.weights, update.out, update.gradient, *update.state)
         if update.weights.ndim != 1:
             arrays = tuple(array.reshape(-1) for array in arrays)
@@ -193,10 +194,10 @@ class ReferenceOptimizer:
             g = gradient
         if self._decoupled:
             w = multiply(w, c.decay_factor, decayed)
-        elif c.decay != 0:
+        elif c.decay:
             multiply(w, c.decay, t)
             g += t
-        if c.l1 != 0:
+        if c.l1:
             np.sign(w, t)
             t *= c.l1
             g += t

@@ -164,7 +164,7 @@ class DeltaExchange:
             is_delta=True,
             workers=workers,
             length=length,
-            computed_from=self.base.versions.tolist(),
+            computed_from=self.base.versions.copy(),
             timeout=timeout,
             slices=slices,
             news=news,

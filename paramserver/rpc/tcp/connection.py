@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from paramserver.base import BusyWait
 from paramserver.config import Grant
 from paramserver.errors import (
     AuthenticationFailed,
@@ -140,6 +141,13 @@ class Connection(FrameStream):
         send_quota: The share of the send budget, if this end serves a client.
     """
 
+    __slots__ = (
+        "__weakref__", "_admit", "_certificate", "_credentials", "_expiry_timer", "_gateway",
+        "_handshake", "_handshake_timeout", "_incoming", "_is_polling", "_max_in_flight",
+        "_must_check_owner", "_next_request", "_pending", "_quota", "_receive_limits", "_rejection",
+        "_requests_unread", "_shm_reader", "_shm_writer", "_unix", "opened", "remote", "send_quota",
+    )  # fmt: skip
+
     def __init__(
         self,
         handshake: ClientHandshake | ServerHandshake,
@@ -181,6 +189,8 @@ class Connection(FrameStream):
         self._shm_reader: ShmReader | None = None
         self._rejection: ParamserverError | None = None
         self._requests_unread = False
+        self._next_request: BusyWait | None = None  # if this end serves a client
+        self._is_polling = False
         self.opened: asyncio.Future[None] = self._loop.create_future()
         self.remote = Identity("", "", 0, "")
 
@@ -318,6 +328,7 @@ class Connection(FrameStream):
         self._sender.quota = self.send_quota
         self._receive_limits = limits.frames
         self._max_in_flight = limits.in_flight
+        self._next_request = BusyWait()
         if limits.small_buffers and self._tls is not None:
             self._tls.use_small_buffers()
 
@@ -462,6 +473,8 @@ class Connection(FrameStream):
         elif self._incoming is None:
             raise BadMessage(f"unexpected request on a client connection: {header}")
         else:
+            if self._next_request is not None:
+                self._next_request.end()
             self._incoming.receive(
                 Request(self, None, frame.sink, header.request, header.attempt, self.send_quota),
                 frame,
@@ -508,6 +521,16 @@ class Connection(FrameStream):
 
     def _respond(self, number: int, reply: Response) -> None:
         self._send(reply.message, _REPLY, number, reply.body, on_sent=reply.on_sent)
+        if self._next_request is not None:
+            self._next_request.begin()
+            if not self._is_polling:
+                self._poll(self._next_request)
+
+    def _poll(self, wait: BusyWait) -> None:
+        """Keep the event loop from sleeping, which it does not while a callback is ready."""
+        self._is_polling = wait.should_poll()
+        if self._is_polling:
+            self._loop.call_soon(self._poll, wait)
 
     def send_progress(self, progress: Progress, number: int) -> None:
         """Tell the sender of request ``number`` about progress, which extends its timeout."""

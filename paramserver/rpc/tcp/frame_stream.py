@@ -61,11 +61,17 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         traffic: Counts the frames that are sent.
 
     Attributes:
+        is_client: True if this end opened the stream; handshake errors are then raised, not logged.
         changes: Notified when the stream closes.
     """
 
-    is_client = False
-    """True if this end opened the stream; handshake errors are then raised instead of logged."""
+    # Without slots, CPython reaches the attributes of an object that has over 30 through a dict.
+    __slots__ = (
+        "_checksum", "_close_reason", "_idle", "_idle_interval", "_interval", "_limits",
+        "_liveness", "_loop", "_reading", "_received", "_receiver", "_sender", "_timer", "_tls",
+        "_traffic", "_transport", "_watermark", "address", "changes", "closed", "ended",
+        "is_client", "last_received",
+    )  # fmt: skip
 
     def __init__(self, limits: Limits, checksum: bool | None, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -89,6 +95,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._idle = False
         self.changes = Notifier()
         self.closed = False
+        self.is_client = False
 
     # Hooks for subclasses
 

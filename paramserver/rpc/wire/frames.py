@@ -14,9 +14,8 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from enum import IntFlag
-from typing import NamedTuple
 
 import xxhash
 
@@ -28,6 +27,8 @@ MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<5sHBIIIQQ")
 _HEADER = struct.Struct("<5sHBIIIQQI")
 _CRC = struct.Struct("<I")
+_CRC_RESIDUE = 0x2144DF1C
+"""The CRC-32 of any bytes that are followed by their own."""
 HEADER_SIZE = _HEADER.size
 _PREFIX = MAGIC + bytes([PROTOCOL, 0, 0])
 
@@ -62,7 +63,8 @@ class Limits:
 HANDSHAKE_LIMITS = Limits(meta=4096, body=0)
 
 
-class Header(NamedTuple):
+@dataclass(slots=True)
+class Header:
     """A parsed frame header; ``meta`` and ``body`` are lengths in bytes."""
 
     kind: int
@@ -78,7 +80,7 @@ class Header(NamedTuple):
 
     def serialize(self) -> bytes:
         """Return the header's 40 bytes."""
-        return serialize(*self)
+        return serialize(*astuple(self))
 
 
 def serialize(
@@ -97,14 +99,13 @@ def parse_header(data: bytes | bytearray | memoryview, limits: Limits) -> Header
         VersionMismatch: The header belongs to another protocol version.
         TooLarge: The declared sizes exceed the limits.
     """
-    fields = _HEADER.unpack(data)
-    crc_ok = fields[8] == zlib.crc32(data[:-4])
-    if fields[0] != _PREFIX or not crc_ok or fields[2] & ~_KNOWN_FLAGS:
+    prefix, kind, flags, request, attempt, meta, body, checksum, _ = _HEADER.unpack(data)
+    crc_ok = zlib.crc32(data) == _CRC_RESIDUE
+    if prefix != _PREFIX or not crc_ok or flags & ~_KNOWN_FLAGS:
         raise _header_error(bytes(data), crc_ok)
-    header: Header = tuple.__new__(Header, fields[1:8])
-    if header.meta > limits.meta or header.body > limits.body:
-        check_size(header.meta, header.body, limits)
-    return header
+    if meta > limits.meta or body > limits.body:
+        check_size(meta, body, limits)
+    return Header(kind, flags, request, attempt, meta, body, checksum)
 
 
 def _header_error(data: bytes, crc_ok: bool) -> BadFrame | VersionMismatch:

@@ -155,7 +155,7 @@ class Receiver:
             begin = self._start + HEADER_SIZE
             if begin > self._stop:
                 return None
-            header = parse_header(self._view[start:begin].tobytes(), self._limits)
+            header = parse_header(self._view[start:begin], self._limits)
             end = begin + header.meta
             if end > self._stop:
                 if end - start > len(self._scratch):

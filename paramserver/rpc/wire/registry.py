@@ -141,6 +141,9 @@ def message[T](kind: int) -> Callable[[type[T]], type[T]]:
             if isinstance(value, list | dict):
                 setattr(cls, name, dataclasses.field(default_factory=value.copy))
         message_class = dataclasses.dataclass(eq=False, repr=False)(cls)
+        # A default that stayed in the class would slow down each assignment to its field.
+        for name in vars(cls).keys() & cls.__annotations__:
+            delattr(cls, name)
         _check_kind(kind, cls)
         message_class.__eq__ = _equal  # type: ignore[method-assign]
         message_class.__hash__ = None  # type: ignore[assignment]

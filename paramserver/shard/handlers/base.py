@@ -62,7 +62,7 @@ class ShardHandlers:
         name.
         """
         table = self._store.table(name)
-        request.require_attempt(table.attempt, f"table {name!r}")
+        request.require_attempt(table.attempt, table.label)
         return table, self._store.find(table, refs)
 
     def _reply_when(

@@ -11,8 +11,6 @@ import logging
 from collections.abc import Awaitable
 from dataclasses import dataclass
 
-import numpy as np
-
 from paramserver.base import MIN_RETRY_DELAY, cancel_and_wait, precise_clock
 from paramserver.client import Overlapped, PartialSum
 from paramserver.config import ITEMSIZE, Window
@@ -214,7 +212,7 @@ class BspTrainer(Trainer):
             timeout=self.spec.timeout,
             uncommitted=True,
             approximate=True,
-            slices=np.flatnonzero(buffer.steps != step).tolist() if is_partial else None,
+            slices=[i for i, at in enumerate(buffer.steps) if at != step] if is_partial else None,
         )
         version = self._machine.begin_pull()
         pulling = self.table.router.unless(

@@ -150,7 +150,7 @@ class Ours:
         if self._kind == "received":
             await self._push_step()
         if self._kind == "applied":
-            versions = self._pulled.versions.tolist()
+            versions = self._pulled.versions.copy()
             await self._table.push_checked(self._gradient, computed_from=versions)
         if self._kind == "pull":
             await pull(self._table, self._pulled)

@@ -265,6 +265,8 @@ async def _late_failover(cluster: Cluster, fault: Fault) -> None:
     held = [(primary, name) for name in others if name != primary]
     held += [(name, primary) for name in others if name != primary]
     fabric.silent.update(held)
+    # Probes would take so long to find the primary dead that its read lease would have expired.
+    cluster.tree.end((await cluster.member(primary).running()).coordinator.session.id)
     try:
         await _wait_for_request(
             cluster, lambda request: isinstance(request, Transact) and cluster.writes_map(request)

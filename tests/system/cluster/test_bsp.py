@@ -181,7 +181,7 @@ async def test_transient_shard_oom_keeps_weights_bit_identical(
             raise MemoryError
         return aligned(size)
 
-    monkeypatch.setattr(memory, "aligned", fail_once_per_caller)
+    monkeypatch.setattr(memory, "uninitialized", fail_once_per_caller)
     monkeypatch.setattr(memory, "ARENA", SimpleNamespace(allocate=fail_once_per_caller))
     result, weights = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
     # Initializing the table, and applying a step. Pinning the final weights allocates nothing.

@@ -237,7 +237,7 @@ async def test_push_is_retried_after_transient_shard_oom(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = await rig.table(optimizer=Optimizer(name="momentum", learning_rate=1.0))
-    real = memory.aligned
+    real = memory.uninitialized
     left = [3]
 
     def allocate(count: int) -> Floats:
@@ -246,7 +246,7 @@ async def test_push_is_retried_after_transient_shard_oom(
             raise MemoryError
         return real(count)
 
-    monkeypatch.setattr(memory, "aligned", allocate)
+    monkeypatch.setattr(memory, "uninitialized", allocate)
     result = await table.push(ONE)
     assert (left, result.duplicate, result.slices) == ([0], False, len(rig.slices()))
     assert (await table.pull() == -1).all()

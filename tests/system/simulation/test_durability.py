@@ -264,7 +264,7 @@ def test_push_during_a_checkpoint_uses_reserved_memory(monkeypatch: pytest.Monke
         saving = asyncio.create_task(table.checkpoint())
         await writing.wait()
         with monkeypatch.context() as patch:
-            patch.delattr("paramserver.shard.memory.aligned")
+            patch.delattr("paramserver.shard.memory.uninitialized")
             await table.push(ONES)
         assert not saving.done()
         await saving

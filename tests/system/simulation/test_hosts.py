@@ -166,7 +166,7 @@ def test_steady_steps_reuse_their_arrays_and_copy_no_optimizer_state(
         return slice_.state
 
     monkeypatch.setattr(memory, "MIN_POOLED_SIZE", 1)
-    monkeypatch.setattr(memory, "aligned", allocate)
+    monkeypatch.setattr(memory, "uninitialized", allocate)
     monkeypatch.setattr(Slice, "writable_state", on_update)
     gc.disable()
     try:

@@ -16,6 +16,7 @@ from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import TryAgain
 from paramserver.launch import LOCALHOST
 from paramserver.remote import term_of
+from paramserver.remote.daemon.driving import DriverRunner
 from paramserver.remote.daemon.lifecycle import SUBMISSION_TIMEOUT
 from paramserver.remote.daemon.terms import is_elected
 from paramserver.training import EVENTS_FILE
@@ -686,12 +687,19 @@ async def run_takeover_scenario(
     """Submit a run, inject the faults, and check the result that a command downloads."""
     world = World(Fabric(loop, trace), scenario.hosts, directory)
     story = Story(world)
-    await story.submit(scenario.is_submission_slow)
-    await story.settle()
-    for fault in scenario.faults:
-        trace.add(loop.time(), f"fault: {fault}")
-        await getattr(story, fault)()
+    take_over = DriverRunner.run
+
+    async def take_over_checked(runner: DriverRunner) -> None:
+        world.check_takeover(runner.appointment)
+        await take_over(runner)
+
+    with patch.object(DriverRunner, "run", take_over_checked):
+        await story.submit(scenario.is_submission_slow)
         await story.settle()
-    await story.end(scenario.ending)
+        for fault in scenario.faults:
+            trace.add(loop.time(), f"fault: {fault}")
+            await getattr(story, fault)()
+            await story.settle()
+        await story.end(scenario.ending)
     events["takeovers"] += len(world.terms) - 1
     events["elections"] += sum(map(is_elected, world.terms))

@@ -183,6 +183,7 @@ class Host:
         self._step = 0
         self.is_on = True
         self.program: Program | None = None
+        self.daemon: Daemon | None = None
         self.address: str | None = None
         self.login_seconds = 0.0
         self.changes_left = 0
@@ -265,6 +266,7 @@ class Host:
             self.name, 0, lambda one: daemon.handlers[type(one.message)](one), ReceiveBudget()
         )
         self.address = address
+        self.daemon = daemon
         self.signal = daemon.request_stop
         if await daemon.run():
             self.disk.files.clear()
@@ -529,6 +531,12 @@ class World:
     def check_owner(self, term: int, host: str) -> None:
         """Check that nobody has given ``term`` to another host."""
         self.check(self._owners.setdefault(term, host) == host, "a term has two hosts")
+
+    def check_takeover(self, appointment: Appointment) -> None:
+        """Check that a host which is about to mark its copy with a term knows of no later one."""
+        daemon = self.hosts[appointment.host].daemon
+        known = daemon.appointment if daemon and daemon.appointment else appointment
+        self.check(known.term <= appointment.term, f"{appointment.host} takes over, but is deposed")
 
     def on_driver(self, host: str, appointment: Appointment) -> None:
         """Check that a driver may start."""

@@ -39,7 +39,8 @@ class Worker:
         bounds = self.shard.table.bounds
         span = slice(bounds[slices[0]], bounds[slices[-1] + 1])
         out.weights[span] = self.shard.weights()[span]
-        out.versions[slices] = [self.shard.slices[index].n for index in slices]
+        for index in slices:
+            out.versions[index] = self.shard.slices[index].n
         return True
 
     async def push_checked(

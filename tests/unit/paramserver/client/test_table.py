@@ -56,8 +56,7 @@ def table(shard: Any) -> TableClient:
 def test_client_keeps_no_reference_to_pulled_weights() -> None:
     async def pull(client: TableClient) -> weakref.ref[Any]:
         weights = await client.pull()
-        assert isinstance(weights.base, np.ndarray)
-        return weakref.ref(weights.base)
+        return weakref.ref(weights if weights.base is None else weights.base)
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(pull(table(Shard())))() is None

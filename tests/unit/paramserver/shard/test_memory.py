@@ -26,7 +26,7 @@ ONE = np.ones(SIZE, np.float32)
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> LimitedAllocator:
     given = LimitedAllocator()
-    monkeypatch.setattr(memories, "aligned", given)
+    monkeypatch.setattr(memories, "uninitialized", given)
     return given
 
 

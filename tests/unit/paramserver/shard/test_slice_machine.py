@@ -53,8 +53,8 @@ class Slices(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.memory = LimitedAllocator()
-        self.real = memory.aligned, memory.MIN_POOLED_SIZE
-        memory.aligned = self.memory
+        self.real = memory.uninitialized, memory.MIN_POOLED_SIZE
+        memory.uninitialized = self.memory
         memory.MIN_POOLED_SIZE = 1
         self.shard = FakeShard(self.microbatches, PLAIN)
         self.queue: list[Work] = []
@@ -140,7 +140,7 @@ class Slices(RuleBasedStateMachine):
         try:
             self.end()
         finally:
-            memory.aligned, memory.MIN_POOLED_SIZE = self.real
+            memory.uninitialized, memory.MIN_POOLED_SIZE = self.real
 
     def end(self) -> None:
         """Finish all work and pulls, and check for leaked arrays."""

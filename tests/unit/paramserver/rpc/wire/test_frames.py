@@ -2,6 +2,7 @@
 
 import struct
 import zlib
+from dataclasses import replace
 
 import pytest
 
@@ -71,7 +72,7 @@ def test_unknown_flags_are_rejected(place: int) -> None:
 
 @pytest.mark.parametrize(("meta", "body"), [(1001, 0), (0, 5001), (2**32 - 1, 2**64 - 1)])
 def test_sizes_beyond_the_limits_are_rejected(meta: int, body: int) -> None:
-    header = HEADER._replace(meta=meta, body=body)
+    header = replace(HEADER, meta=meta, body=body)
     with pytest.raises(TooLarge, match="the limits are 1000 \\+ 5000"):
         parse_header(header.serialize(), LIMITS)
     with pytest.raises(TooLarge):

@@ -108,7 +108,7 @@ def test_a_request_that_overflows_changes_nothing() -> None:
 
 def test_out_of_memory_request_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = LimitedAllocator()
-    monkeypatch.setattr(shard_memory, "aligned", memory)
+    monkeypatch.setattr(shard_memory, "uninitialized", memory)
     shard = FakeShard()
     run(shard, compute_work(shard, 1, put=9))
     for left in range(100):
