@@ -23,8 +23,8 @@ MIN_STEP_SECONDS = 1e-9
 """Stands in for a step that the clock could not resolve."""
 MIN_COMPUTING_SHARE = 0.5
 """A run whose workers compute for less than this share of their time gets a hint."""
-CYCLES_BEFORE_HINT = 4
-"""The cycles of each worker that the hint waits for, so that the start of the run counts little."""
+CYCLES_BEFORE_HINT = 12
+"""The cycles of each worker that the hint waits for. The uncompressed first pull lasts about five."""
 
 
 def first_plan(run: TableRun, worker: Worker, now: float) -> DeltaPlan | None:
