@@ -70,7 +70,9 @@ def _three_models(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
         _paced(f"{prefix}{hosts}-hosts/r{r}/{name}", model, (1.0,) * hosts, r=r)
         for name, model in zip(("mnist", "lenet", "transformer"), models, strict=True)
     ]
-    return tuple(replace(one, first=0) if prefix else one for one in scenarios)
+    if prefix:  # at a low rate, only the transformer needs many more steps than one host
+        scenarios[:2] = [replace(one, first=0) for one in scenarios[:2]]
+    return tuple(scenarios)
 
 
 TARGETS = {
