@@ -13,7 +13,7 @@ import numpy as np
 from paramserver.base import PROBE_TIMEOUT, Floats, call_in_thread, gather_or_cancel
 from paramserver.client.routing import GroupCall, Router
 from paramserver.errors import BadMessage, ParamserverError, ShadowLost
-from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop
+from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop, shadow_name
 from paramserver.shard.compression.messages import ReleaseShadows
 from paramserver.shard.messages import Pull, PullReply, Push, PushReply
 from paramserver_kernels.codec import CodecRunner
@@ -33,6 +33,16 @@ class ShadowClient:
         self._shadows: dict[int, Floats] = {}
         self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
         self._names = [NO_SHADOW] * len(codec.sizes)
+
+    def assume(self, initial: Floats) -> None:
+        """Hold a guess at the table's ``initial`` weights. A slice that has others is pulled in full.
+
+        This blocks, and may run on any thread while no pull is in progress.
+        """
+        weights = np.array(initial, np.float32).reshape(-1)
+        for index, (start, stop) in enumerate(pairwise(self._codec.bounds)):
+            self._shadows[index] = weights[start:stop]
+            self._names[index] = shadow_name(weights[start:stop].data, 0)
 
     async def pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
         """Pull a group of slices in compressed form, and write their approximate values into ``out``.

@@ -29,7 +29,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.shard.applier import Applier
-    from paramserver.shard.compression.shadows import NO_SHADOW
+    from paramserver.shard.compression.shadows import NO_SHADOW, shadow_name
     from paramserver.shard.compression.slices import (
         Bytes,
         EncodedGradient,

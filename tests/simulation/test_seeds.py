@@ -50,6 +50,7 @@ DELTA_PATHS = {
     "batches of several deltas",
     "mismatched deltas",
     "lost shadows",
+    "initial weights that were not sent",
     "evaluations of deltas",
     "exchanges at the staleness bound",
 }
@@ -145,7 +146,7 @@ def test_further_seeds_with_deltas_reach_the_rare_paths() -> None:
 
 @pytest.mark.system
 def test_evaluation_does_not_read_from_a_deposed_primary() -> None:
-    assert failures_of([292], deltas=True) == ""
+    assert failures_of([112], deltas=True) == ""
 
 
 @pytest.mark.system

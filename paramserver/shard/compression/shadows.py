@@ -7,6 +7,9 @@ next difference, so the errors do not accumulate.
 
 A shadow's name is a hash of the data from which it was built. Shadows are not replicated. After a
 failover, the new primary does not know the worker's shadow, and the worker pulls the slice in full.
+
+The workers of a new run compute its initial weights themselves. A slice without updates recognizes
+them by their name, so that the run need not begin by sending every worker the whole model.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ NO_SHADOW = 0
 MAX_HOLDERS = 4096
 
 
-def _name(content: memoryview, base: int) -> int:
+def shadow_name(content: memoryview, base: int) -> int:
+    """Return the name of weights with the update count ``base``, or of a payload added to that name."""
     return xxhash.xxh3_64_intdigest(content, seed=base) >> 1 or 1
 
 
@@ -108,6 +112,8 @@ class SliceShadows:
             ShadowLost: The shard does not know the worker's shadow, or the difference overflows.
         """
         with self._lock:
+            if not n and not self.knows(name) and name == shadow_name(weights.data, n):
+                self._hold(worker, Shadow(name, weights.copy()))
             if not self.knows(name):
                 raise ShadowLost(f"this shard lacks {worker}'s version of slice {self._index}")
             new, body = self._advance(worker, name, weights, n, runner)
@@ -121,7 +127,7 @@ class SliceShadows:
     ) -> tuple[Shadow, memoryview]:
         if name == NO_SHADOW:
             if self._newest is None or self._newest[0] != n:
-                self._newest = n, Shadow(_name(weights.data, n), weights.copy())
+                self._newest = n, Shadow(shadow_name(weights.data, n), weights.copy())
             new = self._newest[1]  # a joining worker shares the shadow of the others
             body = self._weights_of(new, runner).data.cast("B")
             self._hold(worker, new)
@@ -133,7 +139,7 @@ class SliceShadows:
                     payload = self._codec.encode(self._index, weights, runner, base=base)
                 except NonFinite:
                     raise ShadowLost(f"{worker}'s weights are too far from the shard's") from None
-                old.next = self._newest = n, Shadow(_name(payload.data, name), base, payload)
+                old.next = self._newest = n, Shadow(shadow_name(payload.data, name), base, payload)
             new = old.next[1]
             assert new.payload is not None
             body = new.payload.data

@@ -79,6 +79,8 @@ class Exchanges:
         thread = self.trainer.thread
         if (wait_for_permit := self.trainer.prefetcher.wait_for_permit) is not None:
             await wait_for_permit(self._first_plan.step)
+        if self.control.norm is None:
+            await self._compute_initial_weights()
         whole = self.exchange.whole
         weights = self.exchange.base.weights
         with self.trainer.stopwatch.measure("network"):
@@ -90,6 +92,16 @@ class Exchanges:
             self.control.norm = await thread.run(euclidean_norm, weights[whole.trainable])
         if self.exchange.is_unmeasured(whole):  # a task may be shorter than a cycle
             self._record(await thread.run(self.exchange.measure, whole))
+
+    async def _compute_initial_weights(self) -> None:
+        """At the start of a new run, compute the weights, so that the first pull is compressed too."""
+        spec = self.trainer.spec
+        table = self.trainer.table
+        thread = self.trainer.thread
+        is_new = not (spec.resumed or self._first_plan.step)
+        if is_new and table.shadows is not None and table.has_remote_replica:
+            weights = await thread.run(thread.compute.initial_weights, spec.seed)
+            await thread.run(table.shadows.assume, weights)
 
     def is_ready(self) -> bool:
         """Return True if the next fragment's exchange can start."""

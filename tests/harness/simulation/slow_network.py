@@ -137,9 +137,10 @@ class ShadowChecker:
             held = shadows._codec.advance(index, held, shadow.payload)
         self._recorded[index, shadow.name] = held
         if old != NO_SHADOW:
-            before, after = (
-                np.linalg.norm(v - weights) for v in (self._recorded[index, old], held)
-            )
+            # A shadow that no pull has made is a worker's guess, which must equal the weights.
+            self._events["initial weights that were not sent"] += (index, old) not in self._recorded
+            start = self._recorded.setdefault((index, old), weights)
+            before, after = (np.linalg.norm(v - weights) for v in (start, held))
             is_int2 = shadows._codec._codec.name == "int2"
             if after > (INT2_CONTRACTION if is_int2 else CONTRACTION) * before + ROUNDING:
                 self._fail(f"a shadow of slice {index} went from {before:g} to {after:g} off")

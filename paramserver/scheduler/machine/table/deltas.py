@@ -24,7 +24,7 @@ MIN_STEP_SECONDS = 1e-9
 MIN_COMPUTING_SHARE = 0.5
 """A run whose workers compute for less than this share of their time gets a hint."""
 CYCLES_BEFORE_HINT = 12
-"""The cycles of each worker that the hint waits for. The uncompressed first pull lasts about five."""
+"""The cycles of each worker that the hint waits for. A resumed run's first pull lasts about five."""
 
 
 def first_plan(run: TableRun, worker: Worker, now: float) -> DeltaPlan | None:

@@ -10,7 +10,7 @@ import pytest
 from paramserver.config.spec.table import RESERVED_COPIES, Compression, TableSpec
 from paramserver.errors import BadMessage, NonFinite, ShadowLost
 from paramserver.shard.compression import shadows as shadows
-from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
+from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows, shadow_name
 from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
 
 CODECS = ["bf16", "int8", "int4", "int2", "top_k"]
@@ -147,6 +147,21 @@ def test_shadows_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Ge
         holder.pull(weights, 400)
     for holder in holders:
         np.testing.assert_allclose(holder.weights, weights, rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_a_worker_that_has_the_initial_weights_gets_only_a_difference(name, rng) -> None:
+    codec = codec_of(name, 300)
+    shard = SliceShadows(codec, 0)
+    initial = rng.standard_normal(300, np.float32)
+    right, wrong = (Holder(worker, codec, shard) for worker in "ab")
+    for holder, guess in (right, initial.copy()), (wrong, np.nextafter(initial, np.float32(9))):
+        holder.weights = guess
+        holder.shadow = shadow_name(guess.data, 0)
+    with pytest.raises(ShadowLost):
+        wrong.pull(initial, 0)
+    right.pull(initial, 0)
+    np.testing.assert_array_equal(right.weights, initial)
 
 
 def test_workers_in_step_share_a_shadow_and_others_are_bounded(
