@@ -1,8 +1,8 @@
 """Decides when a short wait polls, instead of putting its thread to sleep.
 
 Waking a thread and refilling its core's caches take as long as a small request itself. So a wait polls
-if the one before it was shorter than `MAX_BUSY_WAIT`, and only for that long. Nobody thus polls for a
-program that computes between its calls, or across a slow link.
+if the one before it was shorter than `MAX_BUSY_WAIT`, and only for that long. Nobody thus polls across
+a slow link, and a shard does not poll for a program that computes between its calls.
 """
 
 import math
