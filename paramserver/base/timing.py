@@ -189,9 +189,9 @@ POLL_INTERVAL = 1.0
 """Seconds between periodic checks that run even if no change was signaled."""
 STORE_POLL_INTERVAL = 5.0
 """Seconds after which a view of the coordination store is reread even if no watch fired."""
-STORE_POLL_PEERS = 64
-"""In a cluster with more peers than this, each peer rereads the lists of peers less often, so that the
-load on the store grows only linearly.
+STORE_POLL_PEERS = 4
+"""In a cluster with more peers than this, each rereads the store less often. The lists of peers and the
+cluster map grow with the cluster, so the load on the store then grows only linearly.
 """
 MAP_REPLY_TIMEOUT = 1.0
 """Seconds that the reply to a long poll for the cluster map may take beyond the poll's duration."""

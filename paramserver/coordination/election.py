@@ -284,7 +284,6 @@ class Election:
         else:
             self._watches.arm(own_node.path, "data")  # the leader may delete it by mistake
         queue, faults = await self._list_candidates()
-        self._watches.peers = len(queue)
         if denial:
             faults[self._layout.election] = denial
         position = (

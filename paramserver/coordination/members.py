@@ -202,7 +202,7 @@ class Members:
         # Clear last, so that all reads are repeated if one fails.
         self._dirty.clear()
         self._nodes = nodes
-        watches.peers = len(nodes)
+        self._store.peers = len(nodes)
         if own_info is not None and not self._view_matches(own_info):
             watches.invalidate()
         self._reader.report(

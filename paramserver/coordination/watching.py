@@ -66,15 +66,9 @@ async def with_retries[T](
 
 
 class WatchSet:
-    """The watches on the znodes that a local cache was read from, and whether that cache is stale.
-
-    Attributes:
-        peers: The number of peers that the cache lists, if it lists peers. Every peer of the cluster
-            polls the store to refresh such a cache.
-    """
+    """The watches on the znodes that a local cache was read from, and whether that cache is stale."""
 
     def __init__(self, store: CoordinationStore) -> None:
-        self.peers = 0
         self._store = store
         self._stale = Wakeup(is_set=True)
         self._armed: dict[tuple[str, WatchKind], asyncio.Future[None]] = {}
@@ -114,7 +108,7 @@ class WatchSet:
 
     async def wait_until_stale(self) -> None:
         """Wait up to one poll interval for the cache to become stale, then reset it to not stale."""
-        seconds = STORE_POLL_INTERVAL * max(1.0, self.peers / STORE_POLL_PEERS)
+        seconds = STORE_POLL_INTERVAL * max(1.0, self._store.peers / STORE_POLL_PEERS)
         await self._stale.wait(seconds)
 
     async def refresh_loop(

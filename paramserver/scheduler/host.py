@@ -22,12 +22,11 @@ from paramserver.cluster import (
     read_spec,
     removed_members,
 )
-from paramserver.config import RunSpec, parse_strict
+from paramserver.config import RunSpec
 from paramserver.coordination import Member
 from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
 from paramserver.rpc import ConnectionPool, Handler, HandlerResult, Request
-from paramserver.scheduler.machine.report import RunSummary
-from paramserver.scheduler.messages import WatchRun
+from paramserver.scheduler.messages import SummarizeRun, WatchRun
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.placement import report_spare_hosts
@@ -322,17 +321,15 @@ class SchedulerHost:
         reply = await self.pool.request(address, request, timeout=PROBE_TIMEOUT)
         return bool(reply.state["phase"] == "finished")
 
-    async def fetch_summary(self, run: str) -> dict[str, object] | None:
-        """Fetch a run's `RunSummary` from its scheduler.
+    async def fetch_summary(self, run: str, after: int = 0) -> dict[str, object] | None:
+        """Fetch a run's `RunSummary` from its scheduler, with the events that follow number ``after``.
 
         Returns:
             The summary as a dict, or None if the run is not active or there is no valid reply.
         """
         try:
-            reply = await self.pool.request(
-                self.address(run), WatchRun(run=run, after=-1), timeout=PROBE_TIMEOUT
-            )
-            return parse_strict(RunSummary, reply.state).model_dump()
+            request = SummarizeRun(run, after)
+            return vars(await self.pool.request(self.address(run), request, timeout=PROBE_TIMEOUT))
         except ParamserverError as error:
             log.debug("cannot fetch the status of run %s: %s", run, error)
             return None

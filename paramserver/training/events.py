@@ -49,22 +49,23 @@ class EventStream:
         sinks: Callbacks that receive every event.
 
     Attributes:
+        cursor: The `seq` of the last event that was delivered or skipped.
         run: The most recent document, or None before the first.
     """
 
     def __init__(self, *sinks: Sink) -> None:
         self._sinks = sinks
-        self._cursor = 0
+        self.cursor = 0
         self.run: RunDocument | None = None
 
     def __call__(self, run: RunDocument) -> None:
         """Emit the journal events of `run` that are beyond the cursor, then a progress event."""
         if self.run is not None and self.run["attempt"] != run["attempt"]:
-            self._cursor = 0
+            self.cursor = 0
         self.run = run
-        if new := [event for event in run["events"] if event["seq"] > self._cursor]:
-            missed = new[-1]["seq"] - self._cursor - len(new)
-            self._cursor = new[-1]["seq"]
+        if new := [event for event in run["events"] if event["seq"] > self.cursor]:
+            missed = new[-1]["seq"] - self.cursor - len(new)
+            self.cursor = new[-1]["seq"]
             if missed:
                 self._emit({"kind": "gap", "missed": missed})
         for event in new:
@@ -73,7 +74,7 @@ class EventStream:
 
     def skip(self, run: RunDocument) -> None:
         """Move the cursor past the journal events of `run`, without emitting them."""
-        self._cursor = max((event["seq"] for event in run["events"]), default=0)
+        self.cursor = max((event["seq"] for event in run["events"]), default=0)
 
     def end(self, result: Result) -> None:
         """Emit the final event."""

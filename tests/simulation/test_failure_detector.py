@@ -18,11 +18,15 @@ from unittest.mock import Mock
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import PROBE_INTERVAL, STORE_POLL_INTERVAL, SUSPECT_AFTER_REFUSED
+from paramserver.base.timing import (
+    PROBE_INTERVAL,
+    STORE_POLL_INTERVAL,
+    STORE_POLL_PEERS,
+    SUSPECT_AFTER_REFUSED,
+)
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader.service import Leader
 from paramserver.config.sections import ClusterConfig, PeerConfig
-from paramserver.coordination import watching
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
@@ -315,7 +319,6 @@ async def test_cost_of_an_idle_cluster_is_linear_in_its_peers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither a successful probe nor a peer's polling may cost more in a larger cluster."""
-    monkeypatch.setattr(watching, "STORE_POLL_PEERS", 2)
     scans = Mock(wraps=FailureDetector._report_changes)
     monkeypatch.setattr(FailureDetector, "_report_changes", lambda detector: scans(detector))
     peers = 8
@@ -329,4 +332,7 @@ async def test_cost_of_an_idle_cluster_is_linear_in_its_peers(
     assert cluster.fabric.traffic["Probe"].frames > 0
     assert cluster.leader.me not in {call.args[0].me for call in scans.call_args_list}
     lists = cluster.fabric.traffic["ListChildren"].frames / 2
-    assert 0 < lists < peers * seconds / STORE_POLL_INTERVAL, "a poll reads three lists"
+    polls = STORE_POLL_PEERS * seconds / STORE_POLL_INTERVAL
+    assert 0 < lists <= 3 * polls, "a poll reads three lists"
+    reads = cluster.fabric.traffic["GetNode"].frames / 2
+    assert 0 < reads <= 4 * polls, "it reads two candidates, the map and the health"

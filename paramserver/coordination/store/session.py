@@ -52,6 +52,9 @@ class CoordinationStore:
         clock: Monotonic time source, in seconds.
         single: True for a single server, which retains watches across reconnects; False for a
             ZooKeeper ensemble. See `StoreSession`.
+
+    Attributes:
+        peers: The number of peers that poll the store, if this client watches the members.
     """
 
     def __init__(
@@ -64,6 +67,7 @@ class CoordinationStore:
         single: bool = True,
     ) -> None:
         self.host = host
+        self.peers = 0
         self.session = StoreSession(session_timeout, clock, single=single)
         self._watches = StoreWatches(self._arm, lambda: self._keeper.linked)
         self._keeper = SessionKeeper(

@@ -54,6 +54,10 @@ async def _log_members_and_runs(peer: StatusSource) -> None:
     def write_event(run: str, line: str) -> None:
         log.info("%s", f"run {run}: {line}" if len(run_logs) > 1 else line)
 
+    async def fetch_news(run: str) -> Mapping[str, object] | None:
+        attempt = run, cluster_map.runs[run].attempt
+        return await runs.fetch_summary(run, run_logs[run].seen(attempt) if run in run_logs else 0)
+
     while True:
         cluster_map = view.map
         documents: dict[str, Mapping[str, object] | None] = {
@@ -61,7 +65,7 @@ async def _log_members_and_runs(peer: StatusSource) -> None:
         }
         remote = [name for name in documents if not runs.is_primary(name)]
         if remote and loop.time() >= next_poll:
-            summaries = await asyncio.gather(*map(runs.fetch_summary, remote))
+            summaries = await asyncio.gather(*map(fetch_news, remote))
             documents |= {name: one for name, one in zip(remote, summaries, strict=True) if one}
             peers = len(coordinator.members.current)
             next_poll = loop.time() + max(EPOCH_LOG_INTERVAL, peers / MAX_POLL_RATE)
@@ -130,6 +134,10 @@ class AttemptLog:
         self._stream = EventStream(self._lines)
         self._report_idle_at: float | None = None  # None with workers, infinite once reported
 
+    def seen(self, attempt: tuple[str, int]) -> int:
+        """Return the number of the last event of an ``attempt`` that needs no more logging."""
+        return self._stream.cursor if attempt == self._attempt else 0
+
     def update(
         self, attempt: tuple[str, int] | None, document: Mapping[str, object] | None
     ) -> None:
@@ -170,7 +178,7 @@ class AttemptLog:
                 self._report_idle_at = self._clock() + DEBOUNCE
             elif self._clock() >= self._report_idle_at:
                 self._report_idle_at = math.inf
-                self._write(f"run {name} is waiting for {run.get('waits_for') or 'a worker'}")
+                self._write(f"run {name} is waiting for {run['waits_for'] or 'a worker'}")
         if removed:
             self._ended = True
             self._lines.flush()

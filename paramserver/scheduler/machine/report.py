@@ -5,35 +5,30 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import cast
 
-from pydantic import BaseModel
-
 from paramserver.config import Phase
 from paramserver.scheduler.machine.explanation import describe_spares, describe_speed
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import describe_risk
 from paramserver.scheduler.machine.stragglers import stalls, stragglers
-from paramserver.scheduler.messages import Directive
-from paramserver.scheduler.run_document import (
-    CheckpointDocument,
-    JournalEvent,
-    RunDocument,
-)
+from paramserver.scheduler.messages import Directive, RunSummary
+from paramserver.scheduler.run_document import CheckpointDocument, RunDocument
 
 
-class RunSummary(BaseModel, defer_build=True):
-    """The validated subset of a run's status that other peers read from its scheduler."""
-
-    run: str
-    attempt: int
-    phase: str
-    status: str
-    error: str | None
-    stopped_because: str | None
-    epochs: int
-    total_epochs: int
-    loss: float | None
-    events: list[JournalEvent]
-    workers: dict[str, object]
+def summarize(run: RunDocument, after: int) -> RunSummary:
+    """Return the summary of a run's status, with the events whose `seq` exceeds ``after``."""
+    return RunSummary(
+        run=run["run"],
+        attempt=run["attempt"],
+        phase=run["phase"],
+        status=run["status"],
+        error=run["error"],
+        stopped_because=run["stopped_because"],
+        waits_for=run["waits_for"],
+        epochs=run["epochs"],
+        loss=run["loss"],
+        workers=len(run["workers"]),
+        events=[event for event in run["events"] if event["seq"] > after],
+    )
 
 
 def build_directive(run: BaseRun, now: float) -> Directive:

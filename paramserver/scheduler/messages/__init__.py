@@ -36,10 +36,12 @@ from paramserver.scheduler.messages.operators import (
     CheckpointRequested,
     RequestCheckpoint,
     RunStatus,
+    RunSummary,
     SetBatchSize,
     SetLearningRate,
     SetWorkerEnabled,
     StopRun,
+    SummarizeRun,
     WatchRun,
 )
 from paramserver.scheduler.messages.reports import (
@@ -167,6 +169,7 @@ __all__ = [
     "ResumeRun",
     "RoleNote",
     "RunStatus",
+    "RunSummary",
     "ScriptRecord",
     "SetBatchSize",
     "SetLearningRate",
@@ -180,6 +183,7 @@ __all__ = [
     "StepPlan",
     "StepProgress",
     "StopRun",
+    "SummarizeRun",
     "TakeSnapshot",
     "TimeBreakdown",
     "TrainRange",

@@ -9,7 +9,7 @@ from pydantic import SkipValidation
 from paramserver.config import RateValue
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.messages.common import Ack
-from paramserver.scheduler.run_document import RunDocument
+from paramserver.scheduler.run_document import JournalEvent, RunDocument
 
 
 @message(3015)
@@ -25,6 +25,35 @@ class RunStatus:
 @message(3016)
 class WatchRun(RequestMessage[RunStatus]):
     """Long-poll a run's status until its `revision` exceeds `after` or the poll times out."""
+
+    run: str
+    after: int
+
+
+@message(3037)
+class RunSummary:
+    """Reply to `SummarizeRun`: what a peer logs of a `RunDocument`, whose workers it only counts."""
+
+    run: str
+    attempt: int
+    phase: str
+    status: str
+    error: str | None
+    stopped_because: str | None
+    waits_for: str | None
+    epochs: int
+    loss: float | None
+    workers: int
+    events: list[JournalEvent]
+
+
+@message(3038)
+class SummarizeRun(RequestMessage[RunSummary]):
+    """Ask for a run's state, and for its events whose `seq` exceeds `after`.
+
+    Every peer polls this. The whole document grows with the workers, so all copies of it would take a
+    share of the scheduler's link that grows with their square.
+    """
 
     run: str
     after: int

@@ -61,7 +61,7 @@ from paramserver.scheduler.machine.instructions import (
     SnapshotDue,
     StatusChanged,
 )
-from paramserver.scheduler.machine.report import build_directive, describe
+from paramserver.scheduler.machine.report import build_directive, describe, summarize
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import (
     Ack,
@@ -77,6 +77,7 @@ from paramserver.scheduler.messages import (
     ReportLink,
     RequestPull,
     RunStatus,
+    SummarizeRun,
     WatchRun,
     Work,
 )
@@ -530,6 +531,10 @@ class SchedulerService:
         silent = self._now() > self._driver_deadline
         status = RunStatus(self.run.revision, self.describe(), driver_silent=silent)
         return await self._once_committed(status)
+
+    @handles(SummarizeRun)
+    async def _summarize_run(self, request: Request[SummarizeRun]) -> Response:
+        return await self._once_committed(summarize(self.describe(), request.message.after))
 
     @handles(AwaitDirective)
     async def _await_directive(self, request: Request[AwaitDirective]) -> Response:

@@ -16,8 +16,10 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.coordination.member_info import Member
 from paramserver.errors import UnknownTable
+from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler.host import SchedulerHost
-from paramserver.scheduler.messages import WatchRun
+from paramserver.scheduler.machine.report import summarize
+from paramserver.scheduler.messages import SummarizeRun, WatchRun
 from tests.harness.run_states import epoch_end, state
 
 STATUS = state(epoch_end(1), run="r", loss=0.5, error=None, stopped_because=None)
@@ -27,8 +29,8 @@ def host_with_reply(answer: dict[str, Any]) -> SchedulerHost:
     """Return a host whose remote scheduler replies with the given status."""
 
     class Links:
-        async def request(self, *_: object, **__: object) -> Any:
-            return SimpleNamespace(state=answer)
+        async def request(self, _: str, message: SummarizeRun, **__: object) -> Any:
+            return decode(*encode(summarize(answer, message.after)))
 
     spec = TableRunSpec(name="r", table=TableSpec(size=10), examples=10)
     placed = ClusterMap().with_run(spec, [Member(name="a", incarnation=1, address="a:1")])
@@ -44,7 +46,14 @@ async def test_remote_run_document_is_read() -> None:
     assert result["events"] == STATUS["events"]
 
 
-@pytest.mark.parametrize("invalid", [{"phase": None}, {"workers": 3}, {"events": [{}]}])
+async def test_summary_omits_the_events_that_were_seen() -> None:
+    status = state(epoch_end(1), epoch_end(2), loss=0.5, waits_for="its turn")
+    first, second = status["events"]
+    result = await host_with_reply(status).fetch_summary("r", after=first["seq"])
+    assert (result["events"], result["waits_for"]) == ([second], "its turn")
+
+
+@pytest.mark.parametrize("invalid", [{"phase": None}, {"events": [{"seq": 1}]}])
 async def test_invalid_summary_returns_none(invalid: dict[str, Any]) -> None:
     assert await host_with_reply({**STATUS, **invalid}).fetch_summary("r") is None
 

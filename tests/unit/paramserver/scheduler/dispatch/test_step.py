@@ -14,8 +14,9 @@ from paramserver.errors import BadMessage
 from paramserver.monitor.events.history import History
 from paramserver.monitor.events.progress import EventLines
 from paramserver.monitor.events.progress_lines import ProgressLines
+from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler.dispatch.step import MAX_LOOKAHEAD
-from paramserver.scheduler.machine.report import RunSummary, describe
+from paramserver.scheduler.machine.report import describe, summarize
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     SetBatchSize,
@@ -247,7 +248,7 @@ def test_epoch_without_any_metrics_is_counted_and_displayed(lost: set[int]) -> N
         fields |= {"microbatches": []} if epoch in lost else {}
         apply_event(run, report(A, **fields), 10.0 * epoch)
         state = json.loads(json.dumps(describe(run, run.time), allow_nan=False))
-        RunSummary.model_validate(state)
+        assert decode(*encode(summarize(state, 0))).events == state["events"]
         for stream in streams:
             stream(state)
         TableRun(run.spec, 0.0).restore(run.progress(run.time), run.step.number, 0.0)
