@@ -32,19 +32,19 @@ async def wait_until_idle(pid: int) -> None:
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + IDLE_TIMEOUT
-    before = _cpu_time(pid)
+    before = cpu_time(pid)
     idle_polls = 0
     while loop.time() < deadline and idle_polls < IDLE_POLLS:
         start = loop.time()
         await asyncio.sleep(POLL_INTERVAL)
-        after = _cpu_time(pid)
+        after = cpu_time(pid)
         idle_polls = (
             idle_polls + 1 if after - before < IDLE_THRESHOLD * (loop.time() - start) else 0
         )
         before = after
 
 
-def _cpu_time(pid: int) -> float:
+def cpu_time(pid: int) -> float:
     """Return the total CPU time of all threads of a process, in seconds; see proc(5)."""
     nanoseconds = 0
     for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):

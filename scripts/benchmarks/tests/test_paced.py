@@ -2,10 +2,12 @@
 
 import json
 import math
+import os
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from nodes.builtin.recipe.loading import load_recipe
@@ -18,9 +20,10 @@ from scripts.benchmarks.suites.paced.rows import mean_row, time_row
 from scripts.benchmarks.suites.paced.scenarios import paced_hosts
 from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
 from scripts.benchmarks.suites.paced.sides import Side
-from scripts.benchmarks.suites.paced.slowing import find_slowdown
+from scripts.benchmarks.suites.paced.slowing import find_slowdown, load_awake
 from scripts.benchmarks.suites.paced.tuning import neighbors
 from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Goal, Workload
+from tests.harness.wire import until
 
 GOAL = Goal(parameters=1, quality=0.0972, needed_steps=704, pace=0.01)
 
@@ -139,6 +142,20 @@ async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, slowdow
         return min(demand / factor, 1.0)
 
     assert await find_slowdown(load_at) == slowdown
+
+
+async def test_cores_stay_awake_at_the_lowest_priority_and_only_meanwhile() -> None:
+    def spinners() -> list[psutil.Process]:
+        children = psutil.Process().children()
+        return [one for one in children if os.sched_getscheduler(one.pid) == os.SCHED_IDLE]
+
+    async def until_spinning() -> None:
+        await until(lambda: len(spinners()) == len(cores))
+        assert sorted(one.cpu_affinity() for one in spinners()) == [[core] for core in cores]
+
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    assert await load_awake(until_spinning(), cores) < 1
+    assert not spinners()
 
 
 def test_side_that_never_reaches_the_quality_has_the_ratio_zero() -> None:

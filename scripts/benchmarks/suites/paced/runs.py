@@ -19,6 +19,7 @@ from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.machine import cpu_load_during
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job
+from scripts.benchmarks.suites.paced.slowing import load_awake
 from scripts.benchmarks.suites.paced.workloads import Workload
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import Link, equal_links, open_network
@@ -206,7 +207,8 @@ class Trainer(AsyncExitStack):
         """
         await run.until(lambda: _phase(run) not in (None, "initialize"), "train")
         training = run.until(lambda: _phase(run) != "train", "finish")
-        cpu = await cpu_load_during(training, self._settings.cores)
+        measure = cpu_load_during if self.hosts.pace is None else load_awake
+        cpu = await measure(training, self._settings.cores)
         try:
             result = await run.result()
         except NotReady:

@@ -6,9 +6,14 @@ slow down with them, so the ratio to one host does not depend on the pace.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness import spinner
+from scripts.benchmarks.harness.commands import running
+from scripts.benchmarks.harness.machine import cpu_time
 
 MAX_LOAD = 0.8
 AIMED_LOAD = 0.7
@@ -34,3 +39,20 @@ async def find_slowdown(load_at: Callable[[float], Awaitable[float]]) -> float:
             return factor
         factor = round(factor * (2 if load >= SATURATED else load / AIMED_LOAD), 1)
     raise NotReady(f"the cores are still {load:.0%} busy at a slower pace: stop other programs")
+
+
+async def load_awake(period: Awaitable[object], cores: Sequence[int]) -> float:
+    """Await ``period`` while idle processes keep the cores awake, and return the load of all others.
+
+    Paced hosts wake a core thousands of times a second. In a virtual machine on a busy server, waiting
+    to get it back each time can take longer than their work.
+    """
+    clock = asyncio.get_running_loop().time
+    async with AsyncExitStack() as stack:
+        start = clock()
+        spinners = [
+            await stack.enter_async_context(running([spinner.__name__], (core,))) for core in cores
+        ]
+        await period
+        spare = sum(cpu_time(one.process.pid) for one in spinners)
+        return 1 - spare / (len(cores) * (clock() - start))

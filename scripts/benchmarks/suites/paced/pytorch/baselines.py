@@ -27,6 +27,7 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
 )
 from scripts.benchmarks.suites.paced.search import grid_steps
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side
+from scripts.benchmarks.suites.paced.slowing import load_awake
 from scripts.benchmarks.suites.slowlink.network import Link, Network, equal_links, open_network
 
 FAST_RATE = 1e10
@@ -139,10 +140,11 @@ class Baselines(AsyncExitStack):
         await asyncio.gather(*(network.reshape(host, Link(rate)) for host in network.hosts))
         rendezvous = Path(mkdtemp(dir=self._directory), "rendezvous").as_uri()
         run = {**run, "rendezvous": rendezvous, "fixed": fixed}
-        results = await asyncio.gather(
+        training = asyncio.gather(
             *(_train(rank, {**run, "pace": pace}) for rank, pace in zip(ranks, paces, strict=True))
         )
-        return results[0]
+        await load_awake(training, self._settings.cores)  # as our side trains
+        return training.result()[0]
 
     async def _start(self) -> tuple[Network, list[BenchProcess]]:
         """Return the hosts and their processes, which stay until this context closes."""

@@ -12,10 +12,10 @@ from tempfile import TemporaryDirectory
 from paramserver.errors import Diverged
 from scripts.benchmarks.harness.commands import OUTPUT, Command
 from scripts.benchmarks.harness.journal import Journal, Record
-from scripts.benchmarks.harness.machine import cpu_load_during
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.paced.pytorch.scenarios import Scenario, data_directory
 from scripts.benchmarks.suites.paced.runs import open_cluster
+from scripts.benchmarks.suites.paced.slowing import load_awake
 from scripts.benchmarks.suites.slowlink.cluster import Cluster
 
 SCRIPT = Path(__file__).with_name("script.py")
@@ -106,7 +106,7 @@ class ScriptTrainer(AsyncExitStack):
 
         await run.until(has_started, "train")
         training = run.until(lambda: bool(self._logged("due")) or has_ended(), "finish")
-        cpu = await cpu_load_during(training, self._settings.cores)
+        cpu = await load_awake(training, self._settings.cores)
         await run.until(has_ended, "end")
         events = run.events
         lengths = [event["local_steps"] for event in events if event["kind"] == "local_steps"]
