@@ -1,5 +1,6 @@
 """Tests of ``bench paced`` and ``paced-scripts``: the search, runs of any length, and the rows."""
 
+import asyncio
 import json
 import math
 import os
@@ -23,7 +24,6 @@ from scripts.benchmarks.suites.paced.sides import Side
 from scripts.benchmarks.suites.paced.slowing import find_slowdown, load_awake
 from scripts.benchmarks.suites.paced.tuning import neighbors
 from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Goal, Workload
-from tests.harness.wire import until
 
 GOAL = Goal(parameters=1, quality=0.0972, needed_steps=704, pace=0.01)
 
@@ -150,7 +150,9 @@ async def test_cores_stay_awake_at_the_lowest_priority_and_only_meanwhile() -> N
         return [one for one in children if os.sched_getscheduler(one.pid) == os.SCHED_IDLE]
 
     async def until_spinning() -> None:
-        await until(lambda: len(spinners()) == len(cores))
+        async with asyncio.timeout(30):
+            while len(spinners()) < len(cores):
+                await asyncio.sleep(0.01)
         assert sorted(one.cpu_affinity() for one in spinners()) == [[core] for core in cores]
 
     cores = sorted(os.sched_getaffinity(0))[:2]

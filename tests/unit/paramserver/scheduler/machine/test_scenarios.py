@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 48, "fada5f20c26f82dd1e04cdc7683f6867bbee536fd503e85aa023fa832667f46f"
+STATES = 49, "fada5f20c26f82dd1e04cdc7683f6867bbee536fd503e85aa023fa832667f46f"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
