@@ -159,6 +159,17 @@ async def test_cores_stay_awake_at_the_lowest_priority_and_only_meanwhile() -> N
     assert await load_awake(until_spinning(), cores) < 1
     assert not spinners()
 
+    async def kill_one() -> None:
+        await until_spinning()
+        (victim := spinners()[0]).kill()
+        async with asyncio.timeout(30):
+            while victim.is_running():
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)  # the loop has reaped it, and now records its exit code
+
+    with pytest.raises(NotReady, match="keep its core awake"):
+        await load_awake(kill_one(), cores)
+
 
 def test_side_that_never_reaches_the_quality_has_the_ratio_zero() -> None:
     mostly = row_of_times([10, math.inf, 20], [30, 30, 30])

@@ -46,6 +46,9 @@ async def load_awake(period: Awaitable[object], cores: Sequence[int]) -> float:
 
     Paced hosts wake a core thousands of times a second. In a virtual machine on a busy server, waiting
     to get it back each time can take longer than their work.
+
+    Raises:
+        NotReady: Such a process has exited, so the load is unknown.
     """
     clock = asyncio.get_running_loop().time
     async with AsyncExitStack() as stack:
@@ -54,5 +57,8 @@ async def load_awake(period: Awaitable[object], cores: Sequence[int]) -> float:
             await stack.enter_async_context(running([spinner.__name__], (core,))) for core in cores
         ]
         await period
+        for one in spinners:
+            if one.process.returncode is not None:
+                raise one.error("keep its core awake")
         spare = sum(cpu_time(one.process.pid) for one in spinners)
         return 1 - spare / (len(cores) * (clock() - start))
