@@ -88,7 +88,7 @@ async def test_a_stream_receives_the_progress_of_others(client: Client) -> None:
     weights = await table.pull()
     async with table.stream_deltas(weights, max_steps=4) as stream:
         await (await create(client)).push(ZEROS + 5, scale=-1, learning_rate=1)
-        for _ in range(6):  # a cycle, and the two exchanges in flight
+        for _ in range(8):  # exchanges end in any order, but each before its fragment is sent again
             weights[0] += 1
             await stream.step()
         assert (weights[1:] == 5).all()
