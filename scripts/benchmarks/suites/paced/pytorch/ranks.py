@@ -84,6 +84,7 @@ def train_with_ddp(
         task.model,
         gradient_as_bucket_view=True,
         forward_sync_buffers=False,
+        init_sync=False,  # the seed gives all ranks the same weights, and a slow link needs minutes
         bucket_cap_mb=None if matrix_rank is None else ONE_BUCKET_MB,
     )
     optimizer = task.optimizer if period is None else _take_local_steps(task, period)
