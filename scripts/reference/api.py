@@ -47,6 +47,17 @@ def describe_objects(entries: list[str]) -> str:
     return "\n\n".join(parts)
 
 
+def list_members(entries: list[str]) -> str:
+    """Only name the members that a page describes for another class. Each entry has a colon."""
+    lines = []
+    for entry in entries:
+        path, _, names = entry.partition(":")
+        found = _find(path)
+        members = (f"`{found.all_members[name].name}`" for name in names.split())
+        lines.append(f"- `{found.name}`: {', '.join(members)}")
+    return "\n".join(lines)
+
+
 def quote_docstrings(entries: list[str]) -> str:
     """Return the docstrings of the modules or classes with these full paths, without headings."""
     return "\n\n".join(part for path in entries for part in _sections(_find(path)))

@@ -31,7 +31,9 @@ GENERATORS: dict[str, Callable[[list[str]], str]] = {
     "metrics": tables.describe_metrics,
     "documents": tables.describe_documents,
     "commands": commands.describe_commands,
+    "options": commands.describe_shared_options,
     "api": api.describe_objects,
+    "members": api.list_members,
     "attributes": api.list_attributes,
     "docstring": api.quote_docstrings,
 }

@@ -1,7 +1,13 @@
 """The committed reference is that of this code, and is complete."""
 
-from nodes.cli.main import PARAMSERVER
-from paramserver.cli import CommandGroup
+import inspect
+import pkgutil
+
+from paramserver.client.connect import Client
+from paramserver.client.deltas.stream import DeltaStream
+from paramserver.client.sparse import SparseTableClient
+from paramserver.client.table import TableClient
+from scripts.reference.commands import command_names
 from scripts.reference.pages import ROOT, entries, stale_pages
 
 
@@ -10,9 +16,20 @@ def test_the_generated_text_is_current() -> None:
 
 
 def test_every_command_is_described_once() -> None:
-    names = []
-    for name, command in PARAMSERVER.commands.items():
-        is_group = isinstance(command, CommandGroup)
-        names += [f"{name} {inner}" for inner in command.commands] if is_group else [name]
     page = (ROOT / "docs/reference/options.md").read_text()
-    assert sorted(entries(page, "commands")) == sorted(names)
+    assert sorted(entries(page, "commands")) == sorted(command_names())
+
+
+def test_a_blocking_call_has_the_arguments_that_its_counterpart_describes() -> None:
+    def arguments(cls: type, name: str) -> list[tuple] | None:
+        member = getattr(cls, name)
+        if isinstance(member, property):
+            return None
+        return [(p.name, p.kind, p.default) for p in inspect.signature(member).parameters.values()]
+
+    page = (ROOT / "docs/reference/client-api.md").read_text()
+    counterparts = Client, TableClient, DeltaStream, SparseTableClient
+    for entry, counterpart in zip(entries(page, "members"), counterparts, strict=True):
+        path, _, names = entry.partition(":")
+        for name in names.split():
+            assert arguments(pkgutil.resolve_name(path), name) == arguments(counterpart, name), name

@@ -88,7 +88,7 @@ def _definitions() -> Iterator[tuple[Definition, list[str] | None]]:
     """Yield each class and function, with the methods that its page shows; None for all."""
     for page in API_PAGES:
         models = [f"{entry.replace(':', '.')}:" for entry in _entries(page, "keys")]
-        for entry in _entries(page, "api") + models:
+        for entry in _entries(page, "api") + _entries(page, "members") + models:
             path, colon, members = entry.partition(":")
             module, _, name = path.rpartition(".")
             if module.rpartition(".")[2][0].isupper():  # one method of a class
