@@ -21,7 +21,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 49
+PROTOCOL = 50
 """The version of the frames, the messages and their meanings. Both ends must have the same."""
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<5sHBIIIQQ")

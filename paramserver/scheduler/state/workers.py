@@ -315,7 +315,7 @@ class Workers:
             closed = worker.disconnected_at
             suspected = worker.suspected
             if closed is not None and now - closed > (0 if suspected else grace):
-                yield peer, "connection closed, no heartbeat since"
+                yield peer, "connection closed, and no heartbeat followed"
             elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
                 yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
 

@@ -275,6 +275,32 @@ def test_weights_that_start_at_zero_learn_what_one_process_does(
     assert max(on_two_workers(tmp_path, script, "train.compression=none")) < alone + 0.05
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_masked_loss_has_the_gradient_and_the_mean_of_the_whole_batch(
+    dtype: Any, tmp_path: Path
+) -> None:
+    torch.manual_seed(0)
+    masks = list(torch.eye(8)[torch.randint(8, (60,))])  # so only one worker has a loss
+
+    def script() -> tuple[float, list[float]]:
+        weight = torch.zeros(1, dtype=dtype, requires_grad=True)
+        run = paramserver.torch.prepare(optimizer := optim.SGD([weight], 0.0))
+        gradients = []
+        losses = []
+        for batch in run.steps(masks):
+            optimizer.zero_grad()
+            for mask in batch:
+                run.backward(((weight + 3) * mask).sum() / mask.sum().clamp(1), weight=mask.sum())
+            gradients.append(0.0 if weight.grad is None else weight.grad.item())
+            losses.append(batch.loss.item())
+            optimizer.step()
+        return sum(gradients[20:]) / 40, losses
+
+    (first, losses), (second, _) = on_two_workers(tmp_path, script, *UNSCALED)
+    assert (first + second) / 2 == pytest.approx(1, abs=0.01)
+    assert losses == pytest.approx([3] * 60, abs=0.01)
+
+
 def test_a_huge_loss_scale_makes_no_gradient_suspicious(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

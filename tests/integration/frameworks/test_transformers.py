@@ -411,6 +411,35 @@ def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("several_runs")
+def test_local_steps_weigh_a_share_by_its_labels(tmp_path: Path) -> None:
+    class Labelled(torch.nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.bias = torch.nn.Parameter(torch.zeros(2))
+
+        def forward(self, labels: Any) -> Any:
+            logits = self.bias.expand(labels.numel(), 2)
+            return {"loss": torch.nn.functional.cross_entropy(logits, labels.flatten())}
+
+    # A tenth of the examples have half of the labels, and those are of the class 1.
+    labels = [[1] * 9 if index % 10 == 0 else [0] + [-100] * 8 for index in range(1600)]
+    examples = [{"labels": torch.tensor(one)} for one in labels]
+
+    def learn(_: str = "") -> float:
+        options = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0, "max_steps": 200}
+        sizes = {"per_device_train_batch_size": 8, "gradient_accumulation_steps": 1}
+        args = cases.arguments(tmp_path / "out", **options, **sizes)
+        prepare(Trainer(model := Labelled(), args, train_dataset=examples)).train()
+        return model.bias.softmax(0)[1].item()
+
+    threads = Threads(tmp_path, b=("prepare", 1))
+    threads.take_local_steps("train.local_steps=2", "scale_learning_rate=false")
+    found = threads.run(learn)["a"].result()
+    # Batches of 8 have 0.36 of their labels in that class on average, and shares of 4 have 0.27.
+    assert found == pytest.approx(0.36, abs=0.05)
+
+
+@pytest.mark.usefixtures("several_runs")
 def test_a_worker_with_local_steps_loads_only_its_share(tmp_path: Path) -> None:
     def work(_: str) -> tuple[int, int]:
         collated = []

@@ -132,6 +132,8 @@ class TrainerSteps:
             has_weight = batch_weight > 0 or batch.own_size < batch.size
             if weight is not None and has_weight and microbatch.fraction < 1:
                 share = weight and weight / batch_weight
+            terms = weight if microbatch.fraction < 1 else items
+            microbatch.terms = None if terms is None else float(terms)
             step_items = sum(count for count, _ in batch.counts[:batches])
         if items is not None:
             items = items * 0 + step_items * share  # a tensor stays one, on its device

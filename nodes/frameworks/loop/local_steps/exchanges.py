@@ -19,6 +19,7 @@ from nodes.frameworks.loop.checks.admission import compare_examples
 from nodes.frameworks.loop.local_steps.agreement import ModelReplica
 from nodes.frameworks.loop.local_steps.clipping import GradientClipper
 from nodes.frameworks.loop.local_steps.contributors import Contributors
+from nodes.frameworks.loop.local_steps.loss_weights import LossWeights
 from nodes.frameworks.loop.local_steps.metrics import SharedMetrics
 from nodes.frameworks.loop.local_steps.notes import Note, common_timing, read_notes
 from nodes.frameworks.loop.local_steps.rates import SharedRate
@@ -101,6 +102,7 @@ class StreamExchanges:
     Attributes:
         rate: The factor on the learning rate.
         clipper: Has the suspicious gradients that wait for a test of the devices.
+        loss_weights: Estimates the weight of a whole step's loss.
         schedule: Chooses the fragments.
         contributors: The workers whose deltas count.
         metrics: The metrics that the script sees.
@@ -115,6 +117,7 @@ class StreamExchanges:
         self._settings = context.script.settings
         self.rate = SharedRate(context)
         self.clipper = GradientClipper(context)
+        self.loss_weights = LossWeights()
         self.merge_seconds: float | None = None
         self._largest_delta = 0.0
         self._normalizes = False
@@ -234,6 +237,7 @@ class StreamExchanges:
             or script.memory.has_run_out(soon),
             weight=stretch.weight,
             sums=self.metrics.sums,
+            loss_weights=self.loss_weights.unsent,
             timing=stretch.timing,
             most_steps=most_steps(max(script.planned_steps or 0, steps)),
             examples=stretch.compared and encode(stretch.compared, script.framework),
@@ -247,6 +251,7 @@ class StreamExchanges:
             normalizes=self._normalizes,
         )
         self.metrics.sums = {}
+        self.loss_weights.unsent = {}
         stretch.compared = None
         self._distances = None
         return lambda delta: note._replace(delta=delta, distances=distances and distances()).pack()
@@ -277,6 +282,8 @@ class StreamExchanges:
         self.wants_boundary |= self.wants_test or have_other_rates
         for key in notes[script.group.name].sums:
             self.metrics.store(key, (note.sums[key] for note in trusted.values()))
+        others = [note.loss_weights for name, note in trusted.items() if name != script.group.name]
+        self.loss_weights.receive(notes[script.group.name].loss_weights, others)
         return notes
 
     def merge(self, stretch: Stretch) -> None:

@@ -10,6 +10,8 @@ from typing import Any
 from nodes.frameworks.loop.checks.admission import note_examples
 from nodes.frameworks.loop.checks.gradients import compare_devices
 from nodes.frameworks.loop.checks.microbatches import MAX_LOSSES
+from nodes.frameworks.loop.local_steps.exchanges import IDLE_WEIGHT
+from nodes.frameworks.loop.local_steps.loss_weights import Weighed
 from nodes.frameworks.loop.local_steps.steps import LocalSgd
 from nodes.frameworks.loop.step.microbatch_loop import MicrobatchLoop
 from nodes.frameworks.loop.step.records import Computed
@@ -24,6 +26,7 @@ class LocalLoop(MicrobatchLoop):
         super().__init__(*arguments)
         self._steps = steps
         self._clipper = steps.exchanges.clipper
+        self._note_key = self._place, min(self._context.passes + 1, MAX_LOSSES)
 
     def begin(self) -> Iterator[Any]:
         """Open the stream, and test the devices if a worker has asked for that at the last merge."""
@@ -56,13 +59,29 @@ class LocalLoop(MicrobatchLoop):
         """Give the script its gradient, clipped if that is suspicious; see `GradientClipper`."""
         stretch = self._steps.stretch
         total = computed.total
+        count = self._gradient_arrays
+        arrays = total.arrays[:count]
+        if (factor := self._weight_factor(computed)) != 1:  # `_scale` has it for float32
+            arrays = [
+                array if array is None or dtype == "float32" else array * factor
+                for array, dtype in zip(arrays, self._gradients.dtypes, strict=False)
+            ]
         if self._norms:
-            count = self._gradient_arrays
-            arrays = yield from self._clip(total.arrays[:count], self._scale(computed))
-            total = total._replace(arrays=[*arrays, *total.arrays[count:]])
+            arrays = yield from self._clip(arrays, self._scale(computed))
         elif stretch is not None and not self._context.backend.scaling.handles_overflow:
             stretch.has_non_finite_gradient = True
+        total = total._replace(arrays=[*arrays, *total.arrays[count:]])
         self._set_gradients(computed._replace(total=total))
+
+    def _scale(self, computed: Computed) -> float:
+        return super()._scale(computed) * self._weight_factor(computed)
+
+    def _weight_factor(self, computed: Computed) -> float:
+        """Return the factor that gives this worker's share its weight in the step."""
+        if (weight := computed.loss_weight) is None:
+            return 1.0
+        own = Weighed(weight, self.own_size)
+        return self._steps.exchanges.loss_weights.factor(self._note_key, own, self._size)
 
     def _clip(self, arrays: Sequence[Any], scale: float) -> Generator[Any, None, Sequence[Any]]:
         """Return the totals of a gradient as the script gets them."""
@@ -82,6 +101,16 @@ class LocalLoop(MicrobatchLoop):
             self._key, gradients, arrays, scales, norm, is_explained=is_explained
         )
 
+    def _weigh_loss(self, computed: Computed, loss: float) -> tuple[float, float]:
+        weight = computed.loss_weight
+        if weight is None or self.own_size == self._size:
+            return super()._weigh_loss(computed, loss)
+        if weight:
+            return loss, weight
+        # A share with nothing to average has no loss, so the workers' last one stands in for it.
+        last = self._history.metrics.get(self._note_key[1], {}).get("loss", 0.0)
+        return last if math.isfinite(last) else 0.0, IDLE_WEIGHT
+
     def _share_metrics(
         self, computed: Computed, metrics: dict[str, float], weights: dict[str, float]
     ) -> dict[str, float]:
@@ -91,9 +120,9 @@ class LocalLoop(MicrobatchLoop):
         stretch = steps.stretch
         examples, seconds = steps.work
         steps.work = examples + self.own_size, seconds + time.monotonic() - self._began
-        number = min(context.passes, MAX_LOSSES)
+        key = self._note_key
         if stretch is None:  # this worker is alone
-            self._history.metrics[number] = dict(metrics)
+            self._history.metrics[key[1]] = dict(metrics)
             return metrics
         steps.note_thawed(stretch.stream)
         stretch.path = context.phase.derive_seed(
@@ -101,13 +130,14 @@ class LocalLoop(MicrobatchLoop):
         )
         if self._has_share:  # otherwise another worker has the same examples
             stretch.own_examples += self.own_size
+            if (weight := computed.loss_weight) is not None and self.own_size:
+                steps.exchanges.loss_weights.record(key, Weighed(weight, self.own_size))
         stretch.all_examples += self._size
         if self._compares_content:
             stretch.compared = note_examples(context, self._examples)
         # The script gets the loss of an earlier step, whose sum may have had other examples.
-        size = self._size if computed.is_sum else 1
+        size = self._size if computed.loss_weight is None else 1
         own = metrics | {"loss": metrics["loss"] / size}
-        key = self._place, number
         shared = steps.exchanges.metrics.swap(key, own, weights, waits=self._is_test_due)
         shared["loss"] *= size
         return shared

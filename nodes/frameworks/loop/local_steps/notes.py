@@ -34,6 +34,7 @@ class Note(NamedTuple):
         weight: Its weight in the mean, which is its part of the examples.
         sums: The metrics of each loop over microbatches since its last note, by the loop's place and
             the number of its execution within the step.
+        loss_weights: The weight of the loss in each of those loops, and its examples.
         timing: The `Timing` of its previous exchange, if it had one since the last merge.
         most_steps: The longest cycle that the length of the run allows.
         examples: The encoded input of `compare_examples`, or None if that check is not due.
@@ -53,6 +54,7 @@ class Note(NamedTuple):
     wants_boundary: bool
     weight: float
     sums: dict[tuple[str, int], MetricSums]
+    loss_weights: Mapping[tuple[str, int], tuple[float, int]]
     timing: tuple[float, float, int] | None
     most_steps: int
     examples: bytes | None

@@ -275,7 +275,8 @@ class MicrobatchLoop(ABC):
         if weight:  # a power of two, so that scaling by it is exact
             history.unit = 2.0 ** max(round(math.log2(weight / self.own_size)), 0)
         history.calls = max(history.calls, *(record.calls for record in records))
-        weights = {"loss": float(self.own_size)}
+        weights = {}
+        metrics["loss"], weights["loss"] = self._weigh_loss(computed, metrics["loss"])
         for name, (_, terms) in logged:
             weights[name] = weights.get(name, 0.0) + terms
         step_weights = {name: whole * terms for name, terms in weights.items()}
@@ -284,6 +285,10 @@ class MicrobatchLoop(ABC):
         for name, _ in logged:  # all its weights were zero, or no exchange has had it yet
             metrics.setdefault(name, math.nan)
         return metrics
+
+    def _weigh_loss(self, computed: Computed, loss: float) -> tuple[float, float]:
+        """Return the loss to report, and its weight among those of other workers and steps."""
+        return loss, float(self.own_size)
 
     def _share_metrics(
         self, computed: Computed, metrics: dict[str, float], weights: dict[str, float]

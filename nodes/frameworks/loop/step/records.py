@@ -20,6 +20,7 @@ class MicrobatchRecord(NamedTuple):
     """
 
     weight: float
+    terms: float | None
     means: float
     sums: float
     is_sum: bool
@@ -53,6 +54,13 @@ class Computed(NamedTuple):
         """True if a loss was declared to be a sum."""
         return any(record.is_sum for record in self.records)
 
+    @property
+    def loss_weight(self) -> float | None:
+        """The weight of these microbatches in a loss that is a mean, or None if the loss is a sum."""
+        if terms := [record.terms for record in self.records if record.terms is not None]:
+            return sum(terms)
+        return None if self.is_sum else sum(one.weight for one in self.records if one.calls)
+
 
 def record_of(done: Microbatch, tree: Any, framework: Framework) -> MicrobatchRecord:
     """Read the results of a microbatch from its device."""
@@ -69,6 +77,7 @@ def record_of(done: Microbatch, tree: Any, framework: Framework) -> MicrobatchRe
     # Reading the loss waits for the device, without which a worker's speed could not be measured.
     return MicrobatchRecord(
         weight,
+        done.terms,
         float(done.means),
         float(done.sums),
         done.is_sum,

@@ -189,6 +189,8 @@ class Microbatch:
         calls: The number of losses so far.
         weights: For each loss, the number by which its sum was divided. It may be on the device.
         weight: That number once the body has ended, or None without a loss.
+        terms: If an adapter's sum is divided by the weight of a whole batch or step, this microbatch's
+            part of that weight.
         means: The sum of the losses that are means over the microbatch.
         sums: The sum of the losses that are sums over the microbatch.
         metrics: Each logged mean, and its weight.
@@ -216,6 +218,7 @@ class Microbatch:
     calls: int = 0
     weights: list[Any] = field(default_factory=list)
     weight: float | None = None
+    terms: float | None = None
     means: Any = 0.0
     sums: Any = 0.0
     metrics: dict[str, tuple[Any, Any]] = field(default_factory=dict)

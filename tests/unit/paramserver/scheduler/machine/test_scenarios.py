@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 49, "fada5f20c26f82dd1e04cdc7683f6867bbee536fd503e85aa023fa832667f46f"
+STATES = 50, "ea6f8c5d17db865d3cfaaf3b41de9cfa18233cfa2203fe74842ef68d7c45c72e"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
