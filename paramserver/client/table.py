@@ -224,7 +224,7 @@ class TableClient:
         self, buffer: PulledTable, wanted: Wanted | None, slices: Sequence[int] | None
     ) -> Any:
         """Remember the versions of the pulled ``slices``, and return the weights in their structure."""
-        if slices is None:
+        if slices is None or (wanted and len(wanted.indices) == len(self._layout.spec.arrays)):
             self._pulled = self._origin = buffer.versions
             self._step = min(buffer.steps)
         else:

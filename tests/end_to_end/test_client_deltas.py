@@ -243,6 +243,17 @@ async def test_a_named_pull_does_not_make_a_delta_look_fresh(client: Client) -> 
     assert (await tasks[0].pull())["mu"].tolist() == [1, 1]
 
 
+async def test_a_pull_that_names_all_arrays_is_a_whole_one(client: Client) -> None:
+    ones = {"a": np.ones(2), "b": np.ones(2)}
+    table, other = [await client.create_table("w", ones, exist_ok=True) for _ in range(2)]
+    for _ in range(9):
+        await other.pull()
+        await other.push_delta(ones)
+    await table.pull(["a", "b"])
+    await table.push_delta(ones)
+    assert (await table.pull())["a"].tolist() == [11, 11]
+
+
 async def test_a_validated_optimizer_gets_its_default_rate(client: Client) -> None:
     table = await create(client, optimizer=paramserver.Optimizer.model_validate({"name": "adam"}))
     assert await table.push_pull(ZEROS + 1) == pytest.approx(-0.001, rel=1e-3)
