@@ -17,6 +17,7 @@ from paramserver.config import parse_strict, read_status_tokens
 from paramserver.coordination import MemberInfo
 from paramserver.errors import NotReady, RequestFailed, UserError
 from paramserver.monitor import RunFacts, Status, describe_cluster, format_status
+from paramserver.monitor.status.messages import GetLastRun
 
 
 def status(
@@ -53,12 +54,16 @@ def status(
             if target.run is not None and cluster_map.queued(target.run) is None:
                 names = [name for name in names if name == client.run]
             found = await asyncio.gather(*(_ask_scheduler(client, name) for name in names))
+            last = None if cluster_map.runs else await client.ask_any_peer(GetLastRun())
         runs = {run.name: run for run in found if run is not None}
         is_only = len(runs) == 1 and target.run in (None, *runs)
         shown = next(iter(runs.values())) if is_only else None
         name = target.cluster.name
         document = describe_cluster(name, cluster_map, members, health, runs.values(), shown)
         document["runs"] = [run for run in document["runs"] if run["name"] in runs]
+        if last is not None:
+            document["last_run"] = last.document
+            document["overview"] = last.overview
         return document
 
     document = run_loop(fetch())

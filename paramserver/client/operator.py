@@ -79,7 +79,11 @@ class Operator(Client):
 
     async def health(self) -> GetHealthReply:
         """Return the cluster's current problems, and the size of the sparse tables on its shards."""
-        return await self._maps.request(GetHealth(), self._timeout)
+        return await self.ask_any_peer(GetHealth())
+
+    async def ask_any_peer[T](self, message: RequestMessage[T]) -> T:
+        """Send a request that every peer can answer, and return the reply."""
+        return await self._maps.request(message, self._timeout)
 
     async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:
         """Ask the run's driver to write a checkpoint, and wait for it.

@@ -98,7 +98,8 @@ def find_local_run(name: str | None) -> LocalRun:
     matches = [info for info in found if name in (None, info.run)]
     if len(matches) > 1:
         raise UserError(
-            f"several local runs are in progress; name one as RUN or with --run: {names}"
+            f"several local runs are in progress; name one with --run, or after a command of "
+            f"`runs`: {names}"
         )
     if not matches:
         missing = f"no local run {name} in progress" if name else "no local run in progress"

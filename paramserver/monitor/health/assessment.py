@@ -204,7 +204,7 @@ class _Assessment:
             if spec.pause_timeout is None:
                 fate = (
                     "unless it returns within cluster.recovery_timeout, the run ends, and "
-                    "must be resumed from its last checkpoint"
+                    "loses what no checkpoint has"
                 )
             text = f"its driver {spec.driver[0]} is gone; {fate}"
             yield _Finding("driver_gone", f"run {name}", text)

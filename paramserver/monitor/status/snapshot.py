@@ -22,7 +22,7 @@ from paramserver.monitor.status.document import (
     describe_cluster,
     describe_ending,
 )
-from paramserver.monitor.status.messages import GetLocalStatus, LocalStatus
+from paramserver.monitor.status.messages import GetLastRun, GetLocalStatus, LastRun, LocalStatus
 from paramserver.monitor.status.overview import Ending, RunFacts, summarize_run
 from paramserver.monitor.status.request_meter import RequestMeter
 from paramserver.monitor.status.survey import Answers, PeerSurvey
@@ -99,6 +99,12 @@ class StatusBuilder:
         return Response(
             LocalStatus(self._updates(), ended.document if ended and is_asked else None)
         )
+
+    @handles(GetLastRun)
+    async def _get_last_run(self, _request: Request[GetLastRun]) -> Response:
+        status = await self.gather()
+        overview = status["overview"] if status["run"] is None and not status["runs"] else None
+        return Response(LastRun(status["last_run"], overview))
 
     def ready(self) -> tuple[str, str]:
         """Return "ok", "degraded" or "not ready", and the reason."""
@@ -244,6 +250,9 @@ def _describe_ended(ended: EndedRun, answers: Answers) -> RunFacts:
         facts = RunFacts(ended.entry.name, document, ending=ending)
         return facts.without_error() if ended.entry.script else facts
     # Without a status, the driver may as well have left because the run was complete.
-    is_abandoned = document is not None and ended.is_orphan
-    error = "its driver was gone; resume it from its last checkpoint" if is_abandoned else None
+    error = None
+    if document is not None and ended.is_orphan:
+        error = "its driver was gone; resume it from its last checkpoint"
+        if document["checkpoint"]["directory"] is None:
+            error = "its driver was gone; it has saved no checkpoint since its start or resume"
     return RunFacts(ended.entry.name, document, ending=Ending("ended", ended.time, error))

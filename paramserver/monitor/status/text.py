@@ -55,7 +55,18 @@ def format_status(status: Status) -> list[str]:
         *_table_lines(tables),
         *_memory_lines(status),
         *(activity or ["no run in progress"]),
+        *_last_run_lines(status),
     ]
+
+
+def _last_run_lines(status: Status) -> list[str]:
+    """Say how the previous run ended, unless another is active."""
+    last = status["overview"]
+    if last is None or last["ended"] is None or status["runs"]:
+        return []
+    age = format_age(max(status["time"] - last["ended"], 0.0))
+    line = f"last run {last['name']}, {age} ago: {last['message']}"
+    return [line, *([f"  {last['error']}"] if last["error"] else [])]
 
 
 def summarize(status: Status) -> list[str]:

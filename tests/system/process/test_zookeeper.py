@@ -166,6 +166,8 @@ def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str
             assert ask("runs", "set", "train.batch_size=64").returncode == 0
             training.signal(signal.SIGTERM)
             _, result = training.finish()
+        training.wait_until(lambda: f"last run {name}, " in ask("status").stdout)
+        assert json.loads(ask("status", "--json").stdout)["overview"]["name"] == name
     assert result["status"] == "stopped"
 
 

@@ -226,6 +226,13 @@ async def test_run_section(tab: Tab) -> None:
     assert tab.errors == []
 
 
+@pytest.mark.parametrize(("steps", "note"), [(None, "synchronous"), (3, "local steps, averaged")])
+async def test_local_steps_are_not_called_synchronous(tab: Tab, steps: Any, note: str) -> None:
+    tab.document["run"] |= {"consistency": "bsp", "local_steps": steps}
+    await tab.open()
+    assert (await tab.numbers())["Consistency"] == ["BSP", note]
+
+
 async def test_charts_are_drawn_with_aria_labels(tab: Tab) -> None:
     await tab.open()
     labels = {

@@ -175,7 +175,9 @@ async def test_a_run_that_has_lost_its_driver_has_ended_on_every_page(page: Page
                 re.compile(rf"^Ended in epoch \d+/100000, .*{TIME}, .* ago")
             )
             notes.add((await note.inner_text()).partition(".")[0])
-            await expect(page.locator("#run-error")).to_contain_text("driver was gone")
+            await expect(page.locator("#run-error")).to_contain_text(
+                "driver was gone; it has saved no checkpoint"
+            )
             await expect(worker_cells(page, "worker-3").first).to_have_text("ended")
             assert not re.search(
                 r" left$|examples/s on", await page.locator("#run-card").inner_text(), re.MULTILINE

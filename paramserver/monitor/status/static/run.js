@@ -79,7 +79,7 @@ function qualityNumbers(overview, run) {
 }
 
 function consistencyNote(run) {
-  if (run.consistency !== "ssp" && run.consistency !== "asp") return "synchronous";
+  if (run.consistency !== "ssp" && run.consistency !== "asp") return run.local_steps > 1 ? "local steps, averaged" : "synchronous";
   const { mean: staleness, bound } = map(run.staleness);
   return `staleness ${mean(staleness)}${isNumber(bound) ? `, lead ≤ ${count(bound)}` : ""}`;
 }
