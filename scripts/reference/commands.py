@@ -25,8 +25,10 @@ def command_names() -> list[str]:
     """Return the words after ``paramserver`` for each command."""
     names = []
     for name, command in PARAMSERVER.commands.items():
-        is_group = isinstance(command, CommandGroup)
-        names += [f"{name} {inner}" for inner in command.commands] if is_group else [name]
+        if isinstance(command, CommandGroup):
+            names += [f"{name} {inner}" for inner in command.commands]
+        else:
+            names.append(name)
     return names
 
 
