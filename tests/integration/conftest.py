@@ -1,10 +1,17 @@
 """Fixtures of the integration tests."""
 
+import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.harness.minio import Minio, run_minio
+
+DAY = 86_400
+
+# The Hugging Face client passes this timeout on to epoll, which overflows from 25 days on.
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 0) > DAY:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(DAY)
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
