@@ -65,7 +65,7 @@ def _last_run_lines(status: Status) -> list[str]:
     if last is None or last["ended"] is None or status["runs"]:
         return []
     age = format_age(max(status["time"] - last["ended"], 0.0))
-    line = f"last run {last['name']}, {age} ago: {last['message']}"
+    line = f"last run {last['name']}, {last['state']} {age} ago: {last['message']}"
     return [line, *([f"  {last['error']}"] if last["error"] else [])]
 
 

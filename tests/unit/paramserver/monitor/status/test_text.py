@@ -15,7 +15,7 @@ from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.coordination.member_info import Member, MemberInfo
 from paramserver.monitor.status.document import describe_cluster, describe_tables
-from paramserver.monitor.status.overview import RunFacts, summarize_run
+from paramserver.monitor.status.overview import Ending, RunFacts, summarize_run
 from paramserver.monitor.status.text import format_status, format_tables
 from tests.harness.run_states import notice, state, worker
 from tests.unit.paramserver.cluster.leader.test_decisions import RUN, member
@@ -223,3 +223,12 @@ def test_tables_of_clients_are_shown_with_their_values() -> None:
         "clients' table w: 3 values, sgd, 1 replica",
     ]
     assert "  1,000 values  " in format_tables(tables)[1]
+
+
+def test_the_last_run_is_shown_with_its_state_and_its_error() -> None:
+    last = summarize_run(RunFacts("r", ending=Ending("failed", 60.0, "no worker is left")))
+    assert lines_of(overview=last, time=100.0)[-3:] == [
+        "no run in progress",
+        "last run r, failed 40 s ago: has ended",
+        "  no worker is left",
+    ]
