@@ -84,6 +84,7 @@ def _cpu_ticks(cores: Sequence[int]) -> tuple[int, int]:
 
 CPUINFO = Path("/proc/cpuinfo")
 EPYC_GENERATIONS = {
+    ("23", "1"): "Zen 1",
     ("23", "49"): "Zen 2",
     ("25", "1"): "Zen 3",
     ("25", "17"): "Zen 4",
