@@ -138,10 +138,21 @@ async def test_each_seed_has_its_own_time() -> None:
 
 @pytest.mark.parametrize(("demand", "slowdown"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.0)])
 async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, slowdown: float) -> None:
-    async def load_at(factor: float) -> float:
+    async def load_at(factor: float, steps: int) -> float:
         return min(demand / factor, 1.0)
 
-    assert await find_slowdown(load_at) == slowdown
+    assert await find_slowdown(load_at, 2000) == slowdown
+
+
+async def test_long_run_confirms_a_pace_only_after_a_short_trial_has_passed() -> None:
+    runs = []
+
+    async def load_at(factor: float, steps: int) -> float:
+        runs.append((factor, steps))
+        return (1.17 if steps == 2000 else 0.9) / factor
+
+    assert await find_slowdown(load_at, 2000) == 1.7
+    assert runs == [(1.0, 240), (1.3, 240), (1.3, 2000), (1.7, 240), (1.7, 2000)]
 
 
 async def test_cores_stay_awake_at_the_lowest_priority_and_only_meanwhile() -> None:

@@ -35,8 +35,9 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP, M
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
 from scripts.benchmarks.suites.paced.runs import Trainer
 from scripts.benchmarks.suites.paced.scenarios import CPU_SCENARIOS, MEANS, SCENARIOS, Scenario
+from scripts.benchmarks.suites.paced.search import grid_steps
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side, seeds_for
-from scripts.benchmarks.suites.paced.slowing import TRIAL_STEPS, find_slowdown
+from scripts.benchmarks.suites.paced.slowing import find_slowdown
 
 NAME = "paced"
 
@@ -57,7 +58,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             continue
         async with Trainer(settings, journal, scenario.workload, scenario.hosts) as trainer:
             if scenario.hosts.pace is not None and not settings.quick:
-                await find_slowdown(partial(_load_at, trainer))
+                first = grid_steps(scenario.workload.needed_steps, scenario.first)
+                await find_slowdown(partial(_load_at, trainer), first)
             hosts = trainer.hosts
             ours, alone = await _search(settings, reporter, trainer, scenario)
         rows[name] = replace(time_row(NAME, name, ours, alone), target=scenario.target)
@@ -78,10 +80,10 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-async def _load_at(trainer: Trainer, factor: float) -> float:
+async def _load_at(trainer: Trainer, factor: float, steps: int) -> float:
     """Slow a trainer's hosts down by ``factor``, and return how busy they then keep the machine."""
     trainer.slow_down(factor)
-    return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
+    return float((await trainer.together(steps, FIRST_SEED))["cpu"])
 
 
 async def _search(

@@ -24,17 +24,24 @@ TRIAL_STEPS = 240
 """The length of a trial. A shorter run would have to limit its cycles to fewer than ten steps."""
 
 
-async def find_slowdown(load_at: Callable[[float], Awaitable[float]]) -> float:
+async def find_slowdown(load_at: Callable[[float, int], Awaitable[float]], steps: int) -> float:
     """Return a factor on the pace at which the cores are less busy than `MAX_LOAD`.
 
-    ``load_at`` returns the load of a trial with such a factor.
+    A short trial rules out most factors. But it limits its cycles, so on slow links its workers wait
+    where those of a longer run compute. The search's first run therefore has the last word.
+
+    Args:
+        load_at: Returns the load of a run, given its factor and its steps.
+        steps: The length of the search's first run, which the journal then keeps for the search.
 
     Raises:
         NotReady: The cores stay busy, whatever the pace.
     """
     factor = 1.0
     for _ in range(MAX_TRIALS):
-        load = await load_at(factor)
+        load = await load_at(factor, TRIAL_STEPS)
+        if load < MAX_LOAD:
+            load = await load_at(factor, steps)
         if load < MAX_LOAD:
             return factor
         factor = round(factor * (2 if load >= SATURATED else load / AIMED_LOAD), 1)

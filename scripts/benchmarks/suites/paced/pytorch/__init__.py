@@ -41,8 +41,9 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     Scenario,
 )
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
+from scripts.benchmarks.suites.paced.search import grid_steps
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, QUICK_STEPS, Side, seeds_for
-from scripts.benchmarks.suites.paced.slowing import TRIAL_STEPS, find_slowdown
+from scripts.benchmarks.suites.paced.slowing import find_slowdown
 
 NAME = "paced-scripts"
 
@@ -98,11 +99,12 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 async def _slowdown(settings: Settings, journal: Journal, scenario: Scenario) -> float:
     """Return the factor on a scenario's pace that leaves its hosts enough of the machine."""
 
-    async def load_at(factor: float) -> float:
+    async def load_at(factor: float, steps: int) -> float:
         async with ScriptTrainer(settings, journal, scenario.slowed(factor)) as trainer:
-            return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
+            return float((await trainer.together(steps, FIRST_SEED))["cpu"])
 
-    return 1.0 if settings.quick else await find_slowdown(load_at)
+    first = grid_steps(scenario.goal.needed_steps, scenario.first)
+    return 1.0 if settings.quick else await find_slowdown(load_at, first)
 
 
 async def _one_host(
