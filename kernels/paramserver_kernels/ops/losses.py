@@ -155,7 +155,9 @@ def hinge_reference(
     others = output.copy()
     others[indices, safe] = -np.inf
     runner_up = others.argmax(axis=1)
-    margin = np.maximum(1 + others[indices, runner_up] - output[indices, safe], 0)
+    rival = others[indices, runner_up]
+    correct = output[indices, safe]
+    margin = np.maximum(1 + rival - correct, 0)
     grad[...] = 0
     grad[indices, runner_up] = margin > 0
     grad[indices, safe] = np.where(margin > 0, -1, 0)

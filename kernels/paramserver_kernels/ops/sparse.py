@@ -276,7 +276,8 @@ def _sum_by_example(indptr: np.ndarray, summands: np.ndarray) -> np.ndarray:
     """Sum the rows of `summands` [entries, D] that belong to each example, and return [B,D]."""
     sums = np.zeros((len(indptr) - 1, summands.shape[1]), summands.dtype)
     filled = np.diff(indptr) > 0
-    sums[filled] = np.add.reduceat(summands, indptr[:-1][filled])
+    starts = indptr[:-1][filled]
+    sums[filled] = np.add.reduceat(summands, starts)
     return sums
 
 
@@ -307,7 +308,9 @@ def embedding_bag_reference(
 
     The sum of the products of all pairs is computed in linear time, as (sum(v)^2 - sum(v^2)) / 2.
     """
-    summands = values[: indptr[-1], None] * table[indices[: indptr[-1]]]
+    entries = int(indptr[-1])
+    rows = table[indices[:entries]]
+    summands = values[:entries, None] * rows
     total = _sum_by_example(indptr, summands)
     out[:, :pad] = 0
     out[:, pad:] = total[:, :units] * (_mean_factors(indptr, out) if mean else 1)
@@ -379,7 +382,8 @@ def sparse_embedding_reference(
     """Copy each entry's table row, times the entry's value, to `out`. Unused positions are zero."""
     present, entries = _first_entries(indptr, length)
     out[...] = 0
-    out[present] = values[entries, None] * table[indices[entries]]
+    rows = table[indices[entries]]
+    out[present] = values[entries, None] * rows
 
 
 def sparse_embedding_gradient_reference(
