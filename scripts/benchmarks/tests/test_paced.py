@@ -136,7 +136,7 @@ async def test_each_seed_has_its_own_time() -> None:
     assert side.times == pytest.approx([10, 20])
 
 
-@pytest.mark.parametrize(("demand", "slowdown"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.0)])
+@pytest.mark.parametrize(("demand", "slowdown"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.1)])
 async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, slowdown: float) -> None:
     async def load_at(factor: float, steps: int) -> float:
         return min(demand / factor, 1.0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 
 from scripts.benchmarks.suites.paced import workloads
@@ -53,7 +52,7 @@ def _paced(
 
     With more hosts, and on slow links, our side's search starts with a longer run.
     """
-    first = round(math.log2(len(speeds) / 2))
+    first = len(speeds) // len(FOUR)
     if r >= 10:
         return Scenario(name, workload, paced_hosts(workload, speeds, r), first + 1)
     slowed = replace(workload, pace=FAST_LINK_SLOWDOWN * workload.pace)
@@ -71,7 +70,8 @@ def _three_models(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
         for name, model in zip(("mnist", "lenet", "transformer"), models, strict=True)
     ]
     if prefix:  # at a low rate, only the transformer needs many more steps than one host
-        scenarios[:2] = [replace(one, first=0) for one in scenarios[:2]]
+        firsts = 0, 0, scenarios[-1].first // 2
+        scenarios = [replace(one, first=f) for one, f in zip(scenarios, firsts, strict=True)]
     return tuple(scenarios)
 
 

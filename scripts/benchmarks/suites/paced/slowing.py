@@ -17,9 +17,7 @@ from scripts.benchmarks.harness.machine import cpu_time
 
 MAX_LOAD = 0.8
 AIMED_LOAD = 0.7
-SATURATED = 0.95
-"""From this load on, it no longer tells how much CPU time the hosts would need."""
-MAX_TRIALS = 5
+MAX_TRIALS = 8
 TRIAL_STEPS = 240
 """The length of a trial. A shorter run would have to limit its cycles to fewer than ten steps."""
 
@@ -44,7 +42,8 @@ async def find_slowdown(load_at: Callable[[float, int], Awaitable[float]], steps
             load = await load_at(factor, steps)
         if load < MAX_LOAD:
             return factor
-        factor = round(factor * (2 if load >= SATURATED else load / AIMED_LOAD), 1)
+        # Saturated cores may need several such moves, but a larger one could double all later runs.
+        factor = round(factor * load / AIMED_LOAD, 1)
     raise NotReady(f"the cores are still {load:.0%} busy at a slower pace: stop other programs")
 
 

@@ -78,7 +78,7 @@ def _scenarios(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
     is_large = hosts > len(FOUR)
     pace *= LOCKSTEP_SLOWDOWN if is_large else 1
     goals = (LOW_RATE_CNN, LOW_RATE) if prefix else (CNN, TRANSFORMER)
-    first = int(r > 1 or (is_large and not prefix))
+    first = (r > 1) + (is_large and not prefix)
     return tuple(
         Scenario(
             f"{prefix}{hosts}-hosts/r{r}/{name}", replace(goal, pace=pace), r, first, (1.0,) * hosts
