@@ -21,7 +21,7 @@ from scripts.benchmarks.suites.paced.rows import mean_row, time_row
 from scripts.benchmarks.suites.paced.scenarios import paced_hosts
 from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
 from scripts.benchmarks.suites.paced.sides import Side
-from scripts.benchmarks.suites.paced.slowing import find_slowdown, load_awake
+from scripts.benchmarks.suites.paced.slowing import Slowdown, load_awake
 from scripts.benchmarks.suites.paced.tuning import neighbors
 from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Goal, Workload
 
@@ -136,23 +136,27 @@ async def test_each_seed_has_its_own_time() -> None:
     assert side.times == pytest.approx([10, 20])
 
 
-@pytest.mark.parametrize(("demand", "slowdown"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.1)])
-async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, slowdown: float) -> None:
-    async def load_at(factor: float, steps: int) -> float:
-        return min(demand / factor, 1.0)
+@pytest.mark.parametrize(("demand", "needed"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.1)])
+async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, needed: float) -> None:
+    async def train(factor: float, steps: int, seed: int) -> dict[str, float]:
+        return {"cpu": min(demand / factor, 1.0), "seconds": 0.1 * factor * steps}
 
-    assert await find_slowdown(load_at, 2000) == slowdown
+    slowdown = Slowdown(train)
+    assert (await slowdown.train(2000, seed=1))["seconds"] == pytest.approx(200)
+    assert slowdown.factor == needed
 
 
-async def test_long_run_confirms_a_pace_only_after_a_short_trial_has_passed() -> None:
+async def test_any_run_that_keeps_the_cores_busy_is_repeated_at_a_slower_pace() -> None:
     runs = []
 
-    async def load_at(factor: float, steps: int) -> float:
+    async def train(factor: float, steps: int, seed: int) -> dict[str, float]:
         runs.append((factor, steps))
-        return (1.17 if steps == 2000 else 0.9) / factor
+        return {"cpu": (1.17 if steps == 2828 else 0.9) / factor, "seconds": 0.1 * factor * steps}
 
-    assert await find_slowdown(load_at, 2000) == 1.7
-    assert runs == [(1.0, 240), (1.3, 240), (1.3, 2000), (1.7, 240), (1.7, 2000)]
+    slowdown = Slowdown(train)
+    records = [await slowdown.train(steps, seed=1) for steps in (2000, 2828)]
+    assert [record["seconds"] for record in records] == pytest.approx([200, 282.8])
+    assert [run for run in runs if run[1] > 240] == [(1.3, 2000), (1.3, 2828), (1.7, 2828)]
 
 
 async def test_cores_stay_awake_at_the_lowest_priority_and_only_meanwhile() -> None:

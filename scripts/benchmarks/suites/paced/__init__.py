@@ -35,9 +35,8 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP, M
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
 from scripts.benchmarks.suites.paced.runs import Trainer
 from scripts.benchmarks.suites.paced.scenarios import CPU_SCENARIOS, MEANS, SCENARIOS, Scenario
-from scripts.benchmarks.suites.paced.search import grid_steps
-from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side, seeds_for
-from scripts.benchmarks.suites.paced.slowing import find_slowdown
+from scripts.benchmarks.suites.paced.sides import Side, seeds_for
+from scripts.benchmarks.suites.paced.slowing import Slowdown
 
 NAME = "paced"
 
@@ -57,18 +56,15 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         if not (is_selected or is_in_mean or meets_ddp):
             continue
         async with Trainer(settings, journal, scenario.workload, scenario.hosts) as trainer:
-            if scenario.hosts.pace is not None and not settings.quick:
-                first = grid_steps(scenario.workload.needed_steps, scenario.first)
-                await find_slowdown(partial(_load_at, trainer), first)
-            hosts = trainer.hosts
-            ours, alone = await _search(settings, reporter, trainer, scenario)
+            slowdown = Slowdown(trainer.together)
+            ours, alone = await _search(settings, reporter, trainer, slowdown, scenario)
         rows[name] = replace(time_row(NAME, name, ours, alone), target=scenario.target)
         if is_selected:
             reporter.add(rows[name])
         if meets_ddp:
-            alike = replace(LIKE_MNIST[name], goal=replace(MLP, pace=hosts.pace or 0.0))
-            async with Baselines(settings, journal, len(hosts.speeds)) as baselines:
-                ddp = await baselines.best_ddp(alike, reporter, MLP_SETTINGS)
+            alike = replace(LIKE_MNIST[name], goal=replace(MLP, pace=scenario.hosts.pace or 0.0))
+            async with Baselines(settings, journal, len(alike.speeds)) as baselines:
+                ddp = await baselines.best_ddp(alike, slowdown.factor, reporter, MLP_SETTINGS)
             reporter.add(time_row(NAME, f"ddp/{name}", ours, ddp, "DDP"))
         for case, (members, target) in means.items():
             if scenario is members[-1]:
@@ -80,18 +76,12 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-async def _load_at(trainer: Trainer, factor: float, steps: int) -> float:
-    """Slow a trainer's hosts down by ``factor``, and return how busy they then keep the machine."""
-    trainer.slow_down(factor)
-    return float((await trainer.together(steps, FIRST_SEED))["cpu"])
-
-
 async def _search(
-    settings: Settings, reporter: Reporter, trainer: Trainer, scenario: Scenario
+    settings: Settings, reporter: Reporter, trainer: Trainer, slowdown: Slowdown, scenario: Scenario
 ) -> tuple[Side, Side]:
     """Search the times for each seed, note how the runs went, and return our side and one host."""
     workload = scenario.workload
-    hosts = trainer.hosts
+    hosts = scenario.hosts
     pace = "real hosts" if hosts.pace is None else f"{1e3 * hosts.pace:g} ms per step"
     reporter.note(
         f"{scenario.name}: to a held-out {workload.metric} of {workload.quality:g}; "
@@ -99,17 +89,20 @@ async def _search(
     )
     seeds = seeds_for(settings, len(hosts.speeds))
     alone = Side(trainer.alone, workload, 0, quick=settings.quick)
-    ours = Side(trainer.together, workload, scenario.first, quick=settings.quick)
+    keeps_pace = hosts.pace is None or settings.quick
+    together = partial(trainer.together, 1.0) if keeps_pace else slowdown.train
+    ours = Side(together, workload, scenario.first, quick=settings.quick)
     for seed in seeds:
         reporter.show_progress(scenario.name, seed, len(seeds))
         for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
             reporter.note(f"  seed {seed}, {title}: {await side.search(seed)}")
-    _note_conditions(reporter, ours.records, workload.batch_size / len(hosts.speeds))
+    _note_cycles(reporter, ours.records, workload.batch_size / len(hosts.speeds))
+    note_load_and_advice(reporter, ours.records, slowdown.factor)
     return ours, alone
 
 
-def _note_conditions(reporter: Reporter, records: Sequence[Record], share: float) -> None:
-    """Note how the workers spent their time in these runs, and the advice that the runs printed.
+def _note_cycles(reporter: Reporter, records: Sequence[Record], share: float) -> None:
+    """Note how the workers spent their time in these runs.
 
     ``share`` is a worker's part of the batch, in examples.
     """
@@ -119,7 +112,6 @@ def _note_conditions(reporter: Reporter, records: Sequence[Record], share: float
         f"  workers computed for {computing} of their time, "
         f"with {describe(lengths, '.1f')} steps of {share:g} examples per cycle"
     )
-    note_load_and_advice(reporter, records)
 
 
 SUITE = Suite(

@@ -21,7 +21,7 @@ async def cpu_row(suite: str, settings: Settings, journal: Journal, scenario: Sc
     async with Trainer(settings, journal, workload, real_host) as trainer:
         alone = await trainer.alone(steps, FIRST_SEED)
     async with Trainer(settings, journal, workload, scenario.hosts) as trainer:
-        together = await trainer.together(steps, FIRST_SEED)
+        together = await trainer.together(1.0, steps, FIRST_SEED)
     ours = 1e3 * together["cpu"] * len(settings.cores) * together["seconds"] / together["cycles"]
     other = 1e3 * alone["seconds"] / together["cycles"]
     return Row(suite, scenario.name, ours, other, "one host", "ms", other / ours, (other / ours,))

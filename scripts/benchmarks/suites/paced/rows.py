@@ -15,8 +15,12 @@ from scripts.benchmarks.harness.results import Row, describe, geomean
 from scripts.benchmarks.suites.paced.sides import Side
 
 
-def note_load_and_advice(reporter: Reporter, records: Sequence[Record]) -> None:
+def note_load_and_advice(reporter: Reporter, records: Sequence[Record], slowdown: float) -> None:
     """Note how busy the machine was in these runs, and the advice that they printed."""
+    if slowdown > 1:
+        reporter.note(
+            f"  the runs were slowed up to {slowdown:g} times, and their seconds scaled back"
+        )
     load = f"  the cores were {describe([record['cpu'] for record in records], '.0%')} busy"
     if overruns := [record["overrun"] for record in records if "overrun" in record]:
         load += f", and calls overran their pace by {describe(overruns, '.1%')}"

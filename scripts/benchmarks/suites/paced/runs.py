@@ -47,9 +47,8 @@ class Hosts:
     fixed: float = 0.0
 
     def slowed(self, factor: float) -> Hosts:
-        """Return paced hosts whose steps and transfers take ``factor`` times as long."""
-        assert self.pace is not None
-        return replace(self, rate=self.rate / factor, pace=self.pace * factor)
+        """Return hosts whose transfers, and whose steps if paced, take ``factor`` times as long."""
+        return replace(self, rate=self.rate / factor, pace=self.pace and self.pace * factor)
 
 
 @asynccontextmanager
@@ -86,9 +85,6 @@ class Trainer(AsyncExitStack):
         journal: The records so far.
         workload: What to train.
         hosts: The hosts that are compared with one host.
-
-    Attributes:
-        hosts: The same, after the last `slow_down`.
     """
 
     def __init__(
@@ -98,18 +94,12 @@ class Trainer(AsyncExitStack):
         self._settings = settings
         self._journal = journal
         self._workload = workload
-        self._fastest = hosts
-        self.hosts = hosts
+        self._hosts = hosts
         self._directory = Path(self.enter_context(TemporaryDirectory(prefix="bench-")))
         self._pace_log = self._directory / "pace"
         self._slowdown = self._directory / "slowdown"
         self._slowdown.write_text("1")
         self._cluster: Cluster | None = None
-
-    def slow_down(self, factor: float) -> None:
-        """Let the paced hosts of later runs take ``factor`` times as long as at first."""
-        self.hosts = self._fastest.slowed(factor)
-        self._slowdown.write_text(str(factor))
 
     async def alone(self, steps: int, seed: int) -> Record:
         """Return the record of a plain run on one host.
@@ -118,7 +108,7 @@ class Trainer(AsyncExitStack):
         its seconds follow from its examples. Such a record does not depend on the machine or the pace.
         """
         job = self._workload.job(steps, seed)
-        pace = self.hosts.pace
+        pace = self._hosts.pace
 
         async def measure() -> Record:
             options = "--peers=1", f"--device={self._settings.device}"
@@ -132,22 +122,27 @@ class Trainer(AsyncExitStack):
             return record
         return {**record, "seconds": record["examples"] / self._workload.batch_size * pace}
 
-    async def together(self, steps: int, seed: int) -> Record:
-        """Return the record of an asynchronous run on all hosts, with the recipe of `alone`."""
+    async def together(self, factor: float, steps: int, seed: int) -> Record:
+        """Return the record of an asynchronous run on all hosts, with the recipe of `alone`.
+
+        Paced hosts and their links take ``factor`` times as long as usual.
+        """
+        hosts = self._hosts.slowed(factor)
         job = self._workload.job(steps, seed).with_keys(ASP)
 
         async def measure() -> Record:
+            self._slowdown.write_text(str(factor))
             cluster = self._cluster or await self._start_cluster()
             for host in cluster.network.hosts:
-                await cluster.network.reshape(host, Link(self.hosts.rate))
+                await cluster.network.reshape(host, Link(hosts.rate))
             self._pace_log.write_text("")
             async with cluster.training(self._with_data(job, steps)) as run:
                 record = await self._observe(run)
-            if self.hosts.pace is not None:
+            if hosts.pace is not None:
                 record["overrun"] = self._overrun(record["examples"])
             return record
 
-        description = {**self._describe(job, steps), "timed": True, "hosts": asdict(self.hosts)}
+        description = {**self._describe(job, steps), "timed": True, "hosts": asdict(hosts)}
         return await self._journal.get(description, measure)
 
     def _describe(self, job: Job, steps: int) -> dict[str, object]:
@@ -167,7 +162,7 @@ class Trainer(AsyncExitStack):
 
     async def _start_cluster(self) -> Cluster:
         """Start the hosts and their peers, which stay until this trainer closes."""
-        opening = open_cluster(self._settings, self._fastest, BOTH, self._pacing)
+        opening = open_cluster(self._settings, self._hosts, BOTH, self._pacing)
         cluster = await self.enter_async_context(opening)
         self._cluster = cluster
         if not self._settings.quick:
@@ -178,7 +173,7 @@ class Trainer(AsyncExitStack):
 
     def _pacing(self, pace: float) -> dict[str, str]:
         """Return the environment variables that give a worker ``pace`` seconds per whole batch."""
-        fixed = self.hosts.fixed * pace
+        fixed = self._hosts.fixed * pace
         return {
             "PYTHONPATH": str(PACING),
             "BENCH_STEP_SECONDS": str(fixed),
@@ -207,7 +202,7 @@ class Trainer(AsyncExitStack):
         """
         await run.until(lambda: _phase(run) not in (None, "initialize"), "train")
         training = run.until(lambda: _phase(run) != "train", "finish")
-        measure = cpu_load_during if self.hosts.pace is None else load_awake
+        measure = cpu_load_during if self._hosts.pace is None else load_awake
         cpu = await measure(training, self._settings.cores)
         try:
             result = await run.result()

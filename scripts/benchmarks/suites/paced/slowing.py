@@ -13,7 +13,9 @@ from contextlib import AsyncExitStack
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness import spinner
 from scripts.benchmarks.harness.commands import running
+from scripts.benchmarks.harness.journal import Record
 from scripts.benchmarks.harness.machine import cpu_time
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED
 
 MAX_LOAD = 0.8
 AIMED_LOAD = 0.7
@@ -22,29 +24,39 @@ TRIAL_STEPS = 240
 """The length of a trial. A shorter run would have to limit its cycles to fewer than ten steps."""
 
 
-async def find_slowdown(load_at: Callable[[float, int], Awaitable[float]], steps: int) -> float:
-    """Return a factor on the pace at which the cores are less busy than `MAX_LOAD`.
-
-    A short trial rules out most factors. But it limits its cycles, so on slow links its workers wait
-    where those of a longer run compute. The search's first run therefore has the last word.
+class Slowdown:
+    """Trains each run at a pace at which the cores are less busy than `MAX_LOAD`.
 
     Args:
-        load_at: Returns the load of a run, given its factor and its steps.
-        steps: The length of the search's first run, which the journal then keeps for the search.
+        train: Returns the record of a run, given the factor on its pace, its steps and its seed.
 
-    Raises:
-        NotReady: The cores stay busy, whatever the pace.
+    Attributes:
+        factor: The factor that the runs so far have needed.
     """
-    factor = 1.0
-    for _ in range(MAX_TRIALS):
-        load = await load_at(factor, TRIAL_STEPS)
-        if load < MAX_LOAD:
-            load = await load_at(factor, steps)
-        if load < MAX_LOAD:
-            return factor
-        # Saturated cores may need several such moves, but a larger one could double all later runs.
-        factor = round(factor * load / AIMED_LOAD, 1)
-    raise NotReady(f"the cores are still {load:.0%} busy at a slower pace: stop other programs")
+
+    def __init__(self, train: Callable[[float, int, int], Awaitable[Record]]) -> None:
+        self._train = train
+        self.factor = 1.0
+
+    async def train(self, steps: int, seed: int) -> Record:
+        """Return the record of a run, with the ``seconds`` that it would take at the factor 1.
+
+        A short trial rules out most factors. But it limits its cycles, so on slow links its workers
+        wait where those of a longer run compute. The run itself therefore has the last word.
+
+        Raises:
+            NotReady: The cores stay busy, whatever the pace.
+        """
+        for _ in range(MAX_TRIALS):
+            record = await self._train(self.factor, TRIAL_STEPS, FIRST_SEED)
+            if record["cpu"] < MAX_LOAD:
+                record = await self._train(self.factor, steps, seed)
+            load = record["cpu"]
+            if load < MAX_LOAD:
+                return {**record, "seconds": record["seconds"] / self.factor}
+            # Saturated cores may need several such moves, but a larger one could double all later runs.
+            self.factor = round(self.factor * load / AIMED_LOAD, 1)
+        raise NotReady(f"the cores are still {load:.0%} busy at a slower pace: stop other programs")
 
 
 async def load_awake(period: Awaitable[object], cores: Sequence[int]) -> float:

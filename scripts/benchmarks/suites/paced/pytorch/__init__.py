@@ -23,7 +23,7 @@ from functools import partial
 
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.journal import Journal
+from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row, describe
 from scripts.benchmarks.harness.suite import Settings, Suite
@@ -41,9 +41,8 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     Scenario,
 )
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
-from scripts.benchmarks.suites.paced.search import grid_steps
-from scripts.benchmarks.suites.paced.sides import FIRST_SEED, QUICK_STEPS, Side, seeds_for
-from scripts.benchmarks.suites.paced.slowing import find_slowdown
+from scripts.benchmarks.suites.paced.sides import QUICK_STEPS, Side, seeds_for
+from scripts.benchmarks.suites.paced.slowing import Slowdown
 
 NAME = "paced-scripts"
 
@@ -73,16 +72,18 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         prefixes = [prefix for prefix in ("", "ddp/") if needs(prefix, scenario)]
         if not (prefixes or compares_slowest):
             continue
-        factor = await _slowdown(settings, journal, scenario)
-        slowed = scenario.slowed(factor)
-        ours = await _our_side(settings, reporter, journal, slowed)
+        ours, slowdown = await _our_side(settings, reporter, journal, scenario)
         for prefix in prefixes:
             case = prefix + scenario.name
-            baseline = await (_ddp if prefix else _one_host)(settings, reporter, journal, slowed)
+            if prefix:
+                async with Baselines(settings, journal, len(scenario.speeds)) as baselines:
+                    baseline = await baselines.best_ddp(scenario, slowdown, reporter)
+            else:
+                baseline = await _one_host(settings, reporter, journal, scenario)
             rows[case] = time_row(NAME, case, ours, baseline, "DDP" if prefix else "one host")
             add(rows[case])
         if compares_slowest:
-            other = await _our_side(settings, reporter, journal, WITHOUT_SLOWEST.slowed(factor))
+            other, _ = await _our_side(settings, reporter, journal, WITHOUT_SLOWEST)
             row = time_row(NAME, SLOWEST_CASE, ours, other, "3 hosts")
             add(replace(row, target=SLOWEST_TARGET))
     for case, (scenarios, target) in MEANS.items():
@@ -96,17 +97,6 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-async def _slowdown(settings: Settings, journal: Journal, scenario: Scenario) -> float:
-    """Return the factor on a scenario's pace that leaves its hosts enough of the machine."""
-
-    async def load_at(factor: float, steps: int) -> float:
-        async with ScriptTrainer(settings, journal, scenario.slowed(factor)) as trainer:
-            return float((await trainer.together(steps, FIRST_SEED))["cpu"])
-
-    first = grid_steps(scenario.goal.needed_steps, scenario.first)
-    return 1.0 if settings.quick else await find_slowdown(load_at, first)
-
-
 async def _one_host(
     settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
 ) -> Side:
@@ -115,14 +105,6 @@ async def _one_host(
         side = Side(partial(baselines.alone, scenario.goal), scenario.goal, 0, quick=settings.quick)
         await _search(settings, reporter, scenario, "one host", side)
     return side
-
-
-async def _ddp(
-    settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
-) -> Side:
-    """Search the time of DDP at its best."""
-    async with Baselines(settings, journal, len(scenario.speeds)) as baselines:
-        return await baselines.best_ddp(scenario, reporter)
 
 
 async def _real_size(settings: Settings, reporter: Reporter, journal: Journal) -> Row:
@@ -143,15 +125,21 @@ async def _real_size(settings: Settings, reporter: Reporter, journal: Journal) -
 
 async def _our_side(
     settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
-) -> Side:
-    """Search our side's time for each seed, and note how its runs went."""
-    async with ScriptTrainer(settings, journal, scenario) as trainer:
-        side = Side(trainer.together, scenario.goal, scenario.first, quick=settings.quick)
-        await _search(settings, reporter, scenario, "local steps", side)
+) -> tuple[Side, float]:
+    """Search our side's time for each seed, note how its runs went, and return it with its slowdown."""
+
+    async def train(factor: float, steps: int, seed: int) -> Record:
+        async with ScriptTrainer(settings, journal, scenario.slowed(factor)) as trainer:
+            return await trainer.together(steps, seed)
+
+    slowdown = Slowdown(train)
+    together = partial(train, 1.0) if settings.quick else slowdown.train
+    side = Side(together, scenario.goal, scenario.first, quick=settings.quick)
+    await _search(settings, reporter, scenario, "local steps", side)
     if lengths := [record["local_steps"] for record in side.records if record["local_steps"]]:
         reporter.note(f"  the runs chose {describe(lengths, '.0f')} local steps")
-    note_load_and_advice(reporter, side.records)
-    return side
+    note_load_and_advice(reporter, side.records, slowdown.factor)
+    return side, slowdown.factor
 
 
 async def _search(

@@ -68,6 +68,7 @@ class Baselines(AsyncExitStack):
     async def best_ddp(
         self,
         scenario: Scenario,
+        slowdown: float,
         reporter: Reporter,
         choices: Mapping[str, DdpSetting] = DDP_SETTINGS,
     ) -> Side:
@@ -76,10 +77,13 @@ class Baselines(AsyncExitStack):
         Ranks run in lockstep, so what they learn depends on neither pace nor link. A setting's time is
         thus its steps, at full speed, times its seconds per step in a short run on the real hosts.
         The search skips the runs that cannot beat the best setting so far, and assumes that no setting
-        needs fewer steps than the goal's ``needed_steps``.
+        needs fewer steps than the goal's ``needed_steps``. ``slowdown`` is that of our side.
         """
         goal = scenario.goal
-        paces = {name: await self._step_seconds(scenario, s) for name, s in choices.items()}
+        slowed = scenario.slowed(slowdown)
+        paces = {
+            name: await self._step_seconds(slowed, s) / slowdown for name, s in choices.items()
+        }
         reporter.note(f"{scenario.name}, DDP: to a held-out loss of {goal.quality:g}")
         sides: dict[str, Side] = {}
         for name, pace in sorted(paces.items(), key=lambda item: item[1]):

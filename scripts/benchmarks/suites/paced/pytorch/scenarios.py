@@ -68,7 +68,7 @@ class Scenario:
 R1_PACE = 0.14
 """On a fast link, the workers exchange the whole model after each step, which needs more CPU time."""
 R10_PACE = 0.1
-LOCKSTEP_SLOWDOWN = 1.5
+LOCKSTEP_SLOWDOWN = 2.0
 """A script's workers all need the CPU at the same moment, so more than four would queue for it."""
 
 
@@ -78,7 +78,7 @@ def _scenarios(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
     is_large = hosts > len(FOUR)
     pace *= LOCKSTEP_SLOWDOWN if is_large else 1
     goals = (LOW_RATE_CNN, LOW_RATE) if prefix else (CNN, TRANSFORMER)
-    first = (r > 1) + (is_large and not prefix)
+    first = (r > 1) * hosts // len(FOUR) + (is_large and not prefix)
     return tuple(
         Scenario(
             f"{prefix}{hosts}-hosts/r{r}/{name}", replace(goal, pace=pace), r, first, (1.0,) * hosts
