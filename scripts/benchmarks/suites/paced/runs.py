@@ -53,9 +53,13 @@ class Hosts:
 
 @asynccontextmanager
 async def open_cluster(
-    settings: Settings, hosts: Hosts, roles: str, pacing: Callable[[float], Mapping[str, str]]
+    settings: Settings,
+    hosts: Hosts,
+    roles: str,
+    pacing: Callable[[float], Mapping[str, str]],
+    keys: Mapping[str, object],
 ) -> AsyncIterator[Cluster]:
-    """Start the hosts, each with a peer of these ``roles``.
+    """Start the hosts, each with a peer of these ``roles``; see `Cluster` for ``keys``.
 
     A paced host has one thread on any core, and the environment variables that ``pacing`` returns for
     its seconds per minibatch.
@@ -67,7 +71,7 @@ async def open_cluster(
                 variables = {**environments.for_ours(1), **pacing(hosts.pace / speed)}
                 paced.append(replace(host, cores=settings.cores, variables=variables))
             network = replace(network, hosts=tuple(paced))
-        async with Cluster(network, [roles] * len(hosts.speeds), settings.device, {}) as cluster:
+        async with Cluster(network, [roles] * len(hosts.speeds), settings.device, keys) as cluster:
             await cluster.start()
             yield cluster
 
@@ -162,7 +166,7 @@ class Trainer(AsyncExitStack):
 
     async def _start_cluster(self) -> Cluster:
         """Start the hosts and their peers, which stay until this trainer closes."""
-        opening = open_cluster(self._settings, self._hosts, BOTH, self._pacing)
+        opening = open_cluster(self._settings, self._hosts, BOTH, self._pacing, {})
         cluster = await self.enter_async_context(opening)
         self._cluster = cluster
         if not self._settings.quick:

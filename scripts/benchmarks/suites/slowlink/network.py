@@ -26,6 +26,8 @@ INTERFACE = "eth0"
 SUBNET = "10.77.0.0/24"
 QUEUE_SECONDS = 0.1
 """A link drops what would wait longer than this, as a router's buffer does."""
+MIN_QUEUE_FRAMES = 10
+"""The least buffer of a link. With less, hosts that connect at once lose most of their handshakes."""
 BURST_SECONDS = 0.002
 FRAME_BYTES = 1514
 SETUP_TIMEOUT = 30.0
@@ -191,13 +193,14 @@ def _up(device: str) -> str:
 def _shape(device: str, link: Link) -> str:
     """Return the command that applies a link's rate and half of its round trip to a device."""
     add = f"tc qdisc replace dev {device} root"
+    speed = (link.rate or 1e10) / 8
+    queue = max(speed * (link.rtt / 2 + QUEUE_SECONDS), MIN_QUEUE_FRAMES * FRAME_BYTES)
     if link.rtt:
         rate = f" rate {link.rate:.0f}bit" if link.rate else ""
-        frames = (link.rate or 1e10) / 8 * (link.rtt / 2 + QUEUE_SECONDS) / FRAME_BYTES
-        return f"{add} netem delay {link.rtt / 2 * 1e6:.0f}us{rate} limit {max(frames, 10):.0f}"
+        return f"{add} netem delay {link.rtt / 2 * 1e6:.0f}us{rate} limit {queue / FRAME_BYTES:.0f}"
     if link.rate:
-        burst = max(link.rate / 8 * BURST_SECONDS, 2 * FRAME_BYTES)
-        return f"{add} tbf rate {link.rate:.0f}bit burst {burst:.0f} latency {QUEUE_SECONDS}s"
+        burst = max(speed * BURST_SECONDS, 2 * FRAME_BYTES)
+        return f"{add} tbf rate {link.rate:.0f}bit burst {burst:.0f} limit {queue + burst:.0f}"
     return "true"
 
 

@@ -162,6 +162,7 @@ SUITE = Suite(
     "the time until a script with local steps reaches a fixed quality, vs. one host and vs. DDP",
     (
         "ours has --local-steps auto and otherwise its defaults, with TLS",
+        "cluster.failure_timeout is at least the time in which a link sends the model",
         "a paced host computes, then waits for its pace; rN: a link sends the model in N steps",
         "a run has a cosine schedule that fits its length; only its end is tested",
         "seconds of training, interpolated between two lengths; each round has its own seed",

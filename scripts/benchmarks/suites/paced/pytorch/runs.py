@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from paramserver.base import FAILURE_TIMEOUT
 from paramserver.errors import Diverged
 from scripts.benchmarks.harness.commands import OUTPUT, Command
 from scripts.benchmarks.harness.journal import Journal, Record
@@ -37,6 +38,9 @@ class ScriptTrainer(AsyncExitStack):
         self._journal = journal
         self._task = scenario.goal.task
         self._hosts = scenario.hosts
+        # Heartbeats do not slow down with the pace, and would fill the slowest of these toy links.
+        transfer = scenario.r * scenario.goal.pace
+        self._keys = {"cluster.failure_timeout": max(FAILURE_TIMEOUT, transfer)}
         self._log = Path(self.enter_context(TemporaryDirectory(prefix="bench-")), "log")
         self._cluster: Cluster | None = None
 
@@ -66,11 +70,14 @@ class ScriptTrainer(AsyncExitStack):
     async def _train(self, steps: int, seed: int) -> Record:
         """Start the driver and all workers at once, and return the record of their run."""
         if self._cluster is None:
-            opening = open_cluster(self._settings, self._hosts, "shard", self._variables)
+            opening = open_cluster(
+                self._settings, self._hosts, "shard", self._variables, self._keys
+            )
             self._cluster = await self.enter_async_context(opening)
         hosts = self._cluster.network.hosts
         script = map(str, (SCRIPT, self._task, steps, seed, data_directory(), self._log))
-        shared = [*self._cluster.join_options, *script]
+        keys = (f"--set={key}={value}" for key, value in self._keys.items())
+        shared = [*self._cluster.join_options, *keys, *script]
         wait = f"--set=cluster.min_workers={len(hosts)}"
         commands: list[tuple[str, ...]] = [
             ("run", "--workers=1", *OPTIONS, wait, f"--output={OUTPUT}")

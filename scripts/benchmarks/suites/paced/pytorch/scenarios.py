@@ -68,17 +68,17 @@ class Scenario:
 R1_PACE = 0.14
 """On a fast link, the workers exchange the whole model after each step, which needs more CPU time."""
 R10_PACE = 0.1
-LOCKSTEP_SLOWDOWN = 2.0
-"""A script's workers all need the CPU at the same moment, so more than four would queue for it."""
+LOCKSTEP_SLOWDOWNS = {1: 2.0, 10: 1.5}
+"""By r. More than four workers would queue for the CPU, which all need at once in each exchange."""
 
 
 def _scenarios(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
     """Return the scenarios of a mean; see `paced.scenarios.paced_hosts` for their pace."""
     pace = (R1_PACE if r == 1 else R10_PACE) * (hosts / len(FOUR)) ** 2
     is_large = hosts > len(FOUR)
-    pace *= LOCKSTEP_SLOWDOWN if is_large else 1
+    pace *= LOCKSTEP_SLOWDOWNS[r] if is_large else 1
     goals = (LOW_RATE_CNN, LOW_RATE) if prefix else (CNN, TRANSFORMER)
-    first = (r > 1) * hosts // len(FOUR) + (is_large and not prefix)
+    first = (4 if r > 1 else 1) if is_large and not prefix else int(r > 1)
     return tuple(
         Scenario(
             f"{prefix}{hosts}-hosts/r{r}/{name}", replace(goal, pace=pace), r, first, (1.0,) * hosts
